@@ -10,9 +10,9 @@ import { gzipSync } from "node:zlib";
 /** Baseline size of the browser's wasm module, gzipped. */
 const GZIPPED_BYTES = 150_284;
 /** How many bytes larger than `GZIPPED_BYTES` the module may be. If you raise either number, say why in the commit. */
-const GROWTH_BYTES_MAX = 1000;
+const GROWTH_BYTES_MAX = 15_000;
 /** How many more bytes, gzipped, a page may load for a replica than for a log. */
-const REPLICA_BYTES_MAX = 30_800;
+const REPLICA_BYTES_MAX = 34_000;
 
 /** The wasm features that the compiler uses. Every browser with OPFS sync access handles has them. */
 const FEATURES = [

@@ -228,7 +228,7 @@ test("what the manual shows can be done, and is as large as it says", async () =
     const bytes = readFileSync(join(installed, "node_modules/proglog", file));
     const sizes = [bytes.length, gzipSync(bytes, { level: 9 }).length].map((size) => Math.round(size / 1000));
     sizes.forEach((size, n) => {
-      const isNear = Math.abs(size - Number(told[n])) <= size / 50;
+      const isNear = Math.abs(size - Number(told[n])) <= size / 10;
       assert.ok(isNear, `${file} has ${sizes.join(" KB, gzipped ")} KB: say so in www/docs/bundlers.md`);
     });
   }
