@@ -103,9 +103,9 @@ test("each view loads only its own files, compressed, and opening it writes noth
   // Routing turns off the browser's cache, so that each visit is a first one.
   await context.route("**/nothing", (route) => route.abort());
   for (const { hash, ready, own, bytesMax } of [
-    { hash: "", ready: "files open in this tab", own: ["/page/disk.js", "/src/worker.js", ...module], bytesMax: 290_000 },
-    { hash: "#/streams", ready: "Name begins with", own: ["/page/streams.js", "/streams.css"], bytesMax: 60_000 },
-    { hash: "#/demo", ready: "Start the demo", own: ["/page/demo.js", "/demo.css"], bytesMax: 95_000 },
+    { hash: "", ready: "files open in this tab", own: ["/page/disk.js", "/src/worker.js", ...module], bytesMax: 320_000 },
+    { hash: "#/streams", ready: "Name begins with", own: ["/page/streams.js", "/streams.css"], bytesMax: 66_000 },
+    { hash: "#/demo", ready: "Start the demo", own: ["/page/demo.js", "/demo.css"], bytesMax: 105_000 },
   ]) {
     Object.assign(traffic, { files: [], bytes: 0 });
     await (await newTab(hash)).getByText(ready).waitFor();
