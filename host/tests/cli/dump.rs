@@ -11,6 +11,7 @@ on_both_engines!(
     an_index_is_shown_as_it_stands,
     damage_in_it_is_told_and_in_others_is_not,
     only_segments_that_there_are,
+    it_continues_after_damage_behind_a_gap_and_after_a_missing_segment,
 );
 
 /// Creates a log of seven records in several segments.
@@ -199,4 +200,22 @@ fn only_segments_that_there_are(engine: &str) {
         b"",
     );
     assert!(!from_end.is_empty());
+}
+
+fn it_continues_after_damage_behind_a_gap_and_after_a_missing_segment(engine: &str) {
+    let log = NewLog::new(engine);
+    log.append(&["--index-bytes-max", "36"], b"0\nbroken\n2\n3\n4\n5\n6\n");
+    assert_eq!(failed(log.verb("redact", &[&"0"]), b"").0, 0);
+    flip_a_bit(&log.dir.join("0.store"), b"broken");
+    for name in ["3.store", "3.index"] {
+        fs::remove_file(log.dir.join(name)).unwrap();
+    }
+    let (exit, text) = dump(&log, &["--json"]);
+    let items = json_lines(text.as_bytes());
+    let types = Vec::from_iter(items.iter().map(|it| it["type"].as_str().unwrap()));
+    assert_eq!(
+        types.join(" "),
+        "segment gap damage record damage segment record"
+    );
+    assert_eq!(exit, Some(1));
 }

@@ -1,6 +1,11 @@
 //! Commands in a pipeline deliver each record promptly and once, or fail. They end when their reader does.
 
-use std::{process::Command, thread, time::Duration};
+use std::{
+    io::Read,
+    process::{Command, Stdio},
+    thread,
+    time::Duration,
+};
 
 use proglog_harness::{Running, Server, wait_until};
 use tempfile::tempdir;
@@ -143,4 +148,40 @@ fn a_follower_of_a_quiet_server_ends_with_its_reader() {
         wait_until("the command ends", || follower.ended().is_some());
         assert_eq!(follower.end(), (Some(0), String::new(), String::new()));
     }
+}
+
+#[test]
+fn a_renumbering_import_names_the_lines_that_an_export_lacks() {
+    let root = tempdir().unwrap();
+    let log = format!("{}/log", root.path().display());
+    let input = record(5).replace('}', ",\"export_end\":9}") + &record(8);
+    let warning = "proglog: records 6..=7: missing from the export, and not imported\n";
+    assert_eq!(
+        failed(command("import --renumber", &log), input.as_bytes()),
+        (0, warning.to_owned())
+    );
+}
+
+#[test]
+fn a_reader_warns_if_all_its_remaining_records_are_removed() {
+    let root = tempdir().unwrap();
+    let log = format!("{}/log", root.path().display());
+    // The first record fills the pipe, so the reader waits before it opens the other segments.
+    let lines = "a".repeat(2 << 20) + "\nb\nc\nd\n";
+    printed(
+        command("append --index-bytes-max 12", &log),
+        lines.as_bytes(),
+    );
+    let mut tail = command("tail --from 0", &log);
+    let mut tail = tail
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    tail.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    printed(command("truncate --before 4", &log), b"");
+    assert_eq!(
+        String::from_utf8(tail.wait_with_output().unwrap().stderr).unwrap(),
+        "proglog: records 1..=3 were removed before they were read; continuing at 4\n"
+    );
 }

@@ -105,6 +105,13 @@ impl RecordWriter {
             *next = record.offset().next();
             records_left -= 1;
         }
+        // A scan also ends if all its remaining records were removed.
+        if records_left > 0
+            && let Ok(lowest) = log.lowest_offset()
+            && lowest > *next
+        {
+            note_removed(std::mem::replace(next, lowest), lowest);
+        }
         Ok(())
     }
 

@@ -236,7 +236,13 @@ impl Dumper<'_> {
     fn dump_some(&mut self, end: Offset) -> Result<(), Failure> {
         let frames = match self.log.read_batch(self.next, READ_BYTES) {
             Err(error) if error.kind() == ErrorKind::Corrupt => {
-                return self.dump_damage(error.into());
+                // The damage may be behind a gap.
+                let from = self.next;
+                self.dump_gaps(end)?;
+                if self.next == from {
+                    self.dump_damage(error.into())?;
+                }
+                return Ok(());
             }
             frames => frames?,
         };
@@ -282,10 +288,16 @@ impl Dumper<'_> {
         Ok(())
     }
 
-    /// Shows consecutive gaps from `self.next` until `end` (exclusive).
+    /// Shows consecutive gaps and missing records from `self.next` until `end` (exclusive).
     fn dump_gaps(&mut self, end: Offset) -> Result<(), Failure> {
         while self.next < end && self.records_left > 0 {
-            let place = self.log.locate(self.next)?;
+            let place = match self.log.locate(self.next) {
+                Err(error) if error.kind() == ErrorKind::Corrupt => {
+                    self.dump_damage(error.into())?;
+                    continue;
+                }
+                place => place?,
+            };
             let Some(gap) = place.gap else { break };
             self.dump_bytes_before(&place)?;
             self.show(&Item::Gap {

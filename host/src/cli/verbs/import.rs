@@ -147,8 +147,15 @@ impl Importer<'_> {
         if !self.decoder.declared_ends.is_empty() {
             self.begin_exports(Some(first))?;
         }
+        let missing = self.read_to..first.min(self.declared_end);
         self.read_to = self.read_to.max(last.next());
         if self.import.renumber {
+            if missing.start > Offset(0) && !missing.is_empty() {
+                let missing = Stretch::of(missing);
+                self.progress.note(&format!(
+                    "{missing}: missing from the export, and not imported"
+                ));
+            }
             return self.take_renumbered(item);
         }
         if last.0 > WASM_OFFSET_LAST && self.target.engine_name() == "wasm" {
