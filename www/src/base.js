@@ -127,6 +127,11 @@ export class LogBase {
     this.#persisted = persisted;
   }
 
+  /** Vue wraps an object without a tag in a Proxy, through which private fields cannot be read. */
+  get [Symbol.toStringTag]() {
+    return "Log";
+  }
+
   get name() {
     return this.#calls.name;
   }

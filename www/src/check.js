@@ -2,6 +2,7 @@
 
 import { isBytes, toBytes } from "../frame.js";
 import { ProglogError } from "./error.js";
+import { newBlob } from "./support.js";
 
 /** The names of the options of `Log.open` in both browsers and Node.js. */
 export const LOG_OPTIONS = ["durability", "segmentBytesMax", "indexBytesMax", "recordBytesMax", "initialOffset", "wasmUrl"];
@@ -94,7 +95,7 @@ export function checkSignal(signal) {
 export function checkArchive(archive) {
   if (archive instanceof Blob) return archive;
   if (ARCHIVES.includes(Object.prototype.toString.call(archive)) || ArrayBuffer.isView(archive)) {
-    return new Blob([/** @type {ArrayBuffer | Uint8Array<ArrayBuffer>} */ (archive)]);
+    return newBlob([/** @type {ArrayBuffer | Uint8Array<ArrayBuffer>} */ (archive)]);
   }
   throw invalid(`${show(archive)} is not an archive; give a Blob or bytes`);
 }

@@ -5,6 +5,7 @@ import { ProglogError, sendError } from "./error.js";
 import { reported } from "./report.js";
 import { wholeBatches } from "./shipment.js";
 import { Sources } from "./sources.js";
+import { newBlob } from "./support.js";
 import * as tar from "./tar.js";
 
 /** @typedef {import("./exported.js").ExportedLog} ExportedLog */
@@ -247,11 +248,11 @@ export class OpenLog {
       const bytes = last && name === active ? last.storeBytes : directory.fileBytes(name);
       parts.push(tar.header(name, bytes));
       for (let at = 0; at < bytes; at += EXPORTED_BYTES) {
-        parts.push(new Blob([directory.readFile(name, at, Math.min(EXPORTED_BYTES, bytes - at))]));
+        parts.push(newBlob([directory.readFile(name, at, Math.min(EXPORTED_BYTES, bytes - at))]));
       }
       parts.push(tar.padding(bytes));
     }
-    return new Blob([...parts, tar.end()], { type: "application/x-tar" });
+    return newBlob([...parts, tar.end()], { type: "application/x-tar" });
   }
 
   /** Opens the log again. This is necessary after a failed write. */
@@ -306,7 +307,7 @@ export class OpenLog {
       // No whole batch yet, so read more. If a truncation cut the batch short, only the next batch shows where it ends.
       if (reached >= end || frames.length >= SHIPPED_BYTES_MAX) return nothing;
       const more = this.readBatch(reached, Math.max(bytesMax, frames.length));
-      frames = new Uint8Array(await new Blob([frames, more]).arrayBuffer());
+      frames = new Uint8Array(await newBlob([frames, more]).arrayBuffer());
     }
   }
 

@@ -3,6 +3,7 @@
 import { Passing, senseless } from "./answer.js";
 import { toBase64 } from "./base64.js";
 import { invalid } from "./check.js";
+import { hasWorkingBlobs } from "./support.js";
 import { within } from "./waiting.js";
 
 /** @typedef {import("./answer.js").Answer} Answer */
@@ -123,7 +124,8 @@ export class Remote {
         // Use "no-store" only for cacheable methods, because it makes Chromium repeat the CORS preflight every time.
         const cache = ["GET", "HEAD"].includes(request.method ?? "GET") ? "no-store" : "default";
         const { body = null } = request;
-        const sent = body instanceof Uint8Array && body.length >= BLOB_BYTES_MIN ? new Blob([/** @type {BlobPart} */ (body)]) : body;
+        const isLarge = body instanceof Uint8Array && body.length >= BLOB_BYTES_MIN;
+        const sent = isLarge && hasWorkingBlobs() ? new Blob([/** @type {BlobPart} */ (body)]) : body;
         response = await fetch(url, { ...request, body: sent, credentials, cache, redirect: "manual", signal });
         if (take && response.ok) {
           const reader = response.body?.getReader();

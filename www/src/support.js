@@ -9,13 +9,32 @@ export function checkSupport() {
   const { Worker, WebAssembly, BroadcastChannel, navigator, crypto } = globalThis;
   /** @type {[unknown, string][]} */
   const features = [
-    [Worker, "this environment cannot start Web Workers; in Node.js, import proglog/node instead"],
+    [Worker, "this environment cannot start Web Workers; in Node.js, import proglog/node instead; for Vitest, see proglog/docs/frameworks.md"],
     [WebAssembly, "WebAssembly is switched off, as in Apple's Lockdown Mode; allow it for this site"],
     [navigator?.locks, `this page has no access to Web Locks; ${SECURE}`],
     [BroadcastChannel, "this browser has no BroadcastChannel; use a current one"],
     [crypto?.subtle && crypto.randomUUID, `this page has no access to Web Crypto; ${SECURE}`],
   ];
   for (const [feature, message] of features) if (!feature) throw new ProglogError("Unsupported", message);
+}
+
+/** Returns false under jsdom, whose Blobs lack methods, and reach a server as the text "[object Blob]". */
+export function hasWorkingBlobs() {
+  return "stream" in Blob.prototype;
+}
+
+/**
+ * Like `new Blob`, but uses the class of Node.js under jsdom.
+ *
+ * @param {BlobPart[]} parts
+ * @param {BlobPropertyBag} [options]
+ * @returns {Blob}
+ */
+export function newBlob(parts, options) {
+  const { process } = /** @type {any} */ (globalThis);
+  if (hasWorkingBlobs() || !process?.getBuiltinModule) return new Blob(parts, options);
+  const buffer = process.getBuiltinModule("node:buffer");
+  return new buffer.Blob(parts, options);
 }
 
 /** Explains why the browser has not compiled the module, if it is at fault. @param {unknown} error */

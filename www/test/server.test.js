@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
 import { existsSync, mkdirSync, mkdtempSync, readdirSync, symlinkSync, writeFileSync } from "node:fs";
+import { createServer } from "node:net";
 import { join, resolve } from "node:path";
 import { after, afterEach, test } from "node:test";
 import { fileURLToPath } from "node:url";
@@ -77,13 +78,28 @@ test("a server replaces this process's earlier one with the same directory or po
   assert.ok(existsSync(directory));
 });
 
+test("a directory's next server keeps the URL, also after a failed start, unless the port is taken", async (t) => {
+  const directory = join(scratch.path, "restarted");
+  const first = await startServer({ directory });
+  await assert.rejects(startServer({ directory, args: ["--no-such-option"] }), { kind: "InvalidArgument" });
+  const second = await startServer({ directory });
+  await second.close();
+  assert.equal(second.url, first.url);
+
+  const other = createServer().listen(Number(new URL(first.url).port), "127.0.0.1");
+  t.after(() => other.close());
+  await once(other, "listening");
+  const third = await startServer({ directory });
+  assert.equal(await create(third).finally(third.close), 201);
+});
+
 test("a locked directory is tried again, but not for ever", async (t) => {
   const holder = await startServer();
   // Time passes only with the attempts.
   const attempts = mkdtempSync(join(scratch.path, "attempts-"));
   t.mock.method(performance, "now", () => 6000 * readdirSync(attempts).length);
   process.env["PATH"] = `${standIn(`: >'${attempts}'/$$; exec proglog "$@"`)}:${PATH}`;
-  await assert.rejects(startServer({ directory: holder.directory }).finally(holder.close), { kind: "Locked" });
+  await assert.rejects(startServer({ directory: holder.directory }).finally(holder.close), { kind: "Locked", message: /a different `directory`/ });
   assert.equal(readdirSync(attempts).length, 2);
 });
 

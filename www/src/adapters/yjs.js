@@ -125,6 +125,11 @@ export class ProglogProvider extends Connector {
     this.whenLoaded.catch(this.#fail);
   }
 
+  /** Vue wraps an object without a tag in a Proxy, through which private fields cannot be read. */
+  get [Symbol.toStringTag]() {
+    return "ProglogProvider";
+  }
+
   connect() {
     this.#isOnline = true;
     this.#replica?.connect();

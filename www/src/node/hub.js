@@ -1,7 +1,8 @@
 // Keeps a user's replicas in a directory, which has a subdirectory for each of their logs. One process at a time can use it.
 
-import { existsSync, readdirSync, statSync } from "node:fs";
+import { existsSync, mkdtempSync, readdirSync, statSync } from "node:fs";
 import { statfs } from "node:fs/promises";
+import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 
 import { invalid } from "../check.js";
@@ -15,16 +16,24 @@ import { GUEST_PATH, Wasi } from "./wasi.js";
 
 /** Resolves when a directory's last hub has released its lock. @type {Map<string, Promise<void>>} */
 const closings = new Map();
+/** @type {string | undefined} */
+let testDirectory;
 
 /**
  * @param {import("../replica/base.js").Options} options
  * @returns {Promise<import("../replica/options.js").Home>}
  */
-export async function homeOf({ directory, user = "", wasmUrl }) {
-  if (directory === undefined) throw invalid("a replica in Node.js needs the option `directory`; give the path where it is stored");
+export async function homeOf({ directory = defaultDirectory(), user = "", wasmUrl }) {
   checkDirectory(directory);
   const path = join(resolve(directory), await nameOf(user));
   return { key: path, isExclusive: true, connect: () => connect(path, wasmUrl).catch((error) => Promise.reject(typed(error))) };
+}
+
+/** A page's code gives no directory, so it gets a temporary one in Vitest's simulated browsers. Elsewhere, that would lose data. */
+function defaultDirectory() {
+  if (process.env["VITEST"] && globalThis.document) return (testDirectory ??= mkdtempSync(join(tmpdir(), "proglog-vitest-")));
+  const advice = "give the path where it is stored. If a server renders your page, open the replica when its component is mounted";
+  throw invalid(`a replica in Node.js needs the option \`directory\`; ${advice}`);
 }
 
 /**

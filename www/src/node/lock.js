@@ -79,5 +79,6 @@ function lockOnWindows(directory) {
 /** @param {string} directory */
 function locked(directory) {
   const message = `the log ${directory} is open for writing, in another process or in this one; close it there first`;
-  return new ProglogError("Locked", message);
+  const advice = "If a dev server reloads your module, open it only once, as in `await (globalThis.log ??= Log.open(directory))`";
+  return new ProglogError("Locked", `${message}. ${advice}`);
 }

@@ -36,15 +36,19 @@ const KINDS = { 2: "InvalidArgument", 5: "Locked" };
 /** How long to wait for a locked directory. After a restart of the caller, its previous server may still be stopping. */
 const LOCKED_MS_MAX = 10_000;
 const RETRY_MS = 250;
+const LOCKED_ADVICE = "To run two processes at once, such as `vite` and `vite preview`, give `startServer` a different `directory` in each.";
 
 /** The latest server for each directory and port that was given. @type {Map<string | number, Promise<Server>>} */
 const latest = new Map();
+/** The port that the system has last chosen for each given directory. @type {Map<string, number>} */
+const chosenPorts = new Map();
 
 /**
  * Starts a server, and waits until it listens. The server does not keep this process alive, and ends with it, also after
  * a kill. It ignores the `PROGLOG_` variables of the environment.
  *
  * First closes a server that was started here with the same `directory` or `port`, so a configuration can be loaded again.
+ * If neither call gives a `port`, the new server keeps the URL, unless another program has taken its port.
  *
  * @param {Options} [options]
  * @returns {Promise<Server>}
@@ -60,19 +64,42 @@ export async function startServer(options = {}) {
   const directory = options.directory ? resolve(options.directory) : "";
   const keys = [directory, port].filter(Boolean);
   const closed = Promise.allSettled(keys.map(async (key) => (await latest.get(key))?.close()));
-  const started = closed.then(() => startWhenUnlocked(directory, ["--listen", `127.0.0.1:${port}`, ...args]));
+  const started = closed.then(() => (port ? startWhenUnlocked(directory, port, args) : startOnFreePort(directory, args)));
   for (const key of keys) latest.set(key, started);
   return started;
 }
 
-/** @type {typeof start} */
-async function startWhenUnlocked(directory, args) {
+/**
+ * Prefers the port of the directory's previous server, whose URL may still be in use. For example, React Router loads
+ * Vite's configuration twice, and Vite keeps the first result.
+ *
+ * @param {string} directory
+ * @param {string[]} args
+ */
+async function startOnFreePort(directory, args) {
+  const previousPort = chosenPorts.get(directory);
+  const server = await startWhenUnlocked(directory, previousPort ?? 0, args).catch((error) => {
+    if (!previousPort || error.kind !== "Io") throw error;
+    return startWhenUnlocked(directory, 0, args);
+  });
+  if (directory) chosenPorts.set(directory, Number(new URL(server.url).port));
+  return server;
+}
+
+/**
+ * @param {string} directory
+ * @param {number} port
+ * @param {string[]} args
+ */
+async function startWhenUnlocked(directory, port, args) {
   const deadline = performance.now() + LOCKED_MS_MAX;
   for (;;) {
     try {
-      return await start(directory, args);
+      return await start(directory, ["--listen", `127.0.0.1:${port}`, ...args]);
     } catch (error) {
-      if (/** @type {ProglogError} */ (error).kind !== "Locked" || performance.now() > deadline) throw error;
+      const { kind, message } = /** @type {ProglogError} */ (error);
+      if (kind !== "Locked") throw error;
+      if (performance.now() > deadline) throw new ProglogError(kind, `${message}\n${LOCKED_ADVICE}`);
     }
     await sleep(RETRY_MS);
   }

@@ -98,6 +98,11 @@ export class ReplicaBase {
     resolve(this.#open(url, homeOf, online));
   }
 
+  /** Vue wraps an object without a tag in a Proxy, through which private fields cannot be read. */
+  get [Symbol.toStringTag]() {
+    return "Replica";
+  }
+
   /** The current status. The object keeps its identity until the status changes. */
   get status() {
     return this.#status.value;
@@ -343,7 +348,8 @@ export class ReplicaBase {
    * @param {boolean} isOnline
    */
   async #open(url, homeOf, isOnline) {
-    const [target, home] = await Promise.all([targetOf(url), homeOf(this.#options), removals]);
+    // Where a server renders a page, both fail, and the home's error is the one that helps.
+    const [home, target] = await Promise.all([homeOf(this.#options), targetOf(url), removals]);
     const client = (this.#client = await Client.take(home));
     const wish = this.#wish;
     [this.#target, this.#queue, wish.id] = [target, client.queueOf(target.name), client.newId()];

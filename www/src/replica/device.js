@@ -104,6 +104,11 @@ export class DeviceBase {
     resolve(this.#open(options, homeOf));
   }
 
+  /** Vue wraps an object without a tag in a Proxy, through which private fields cannot be read. */
+  get [Symbol.toStringTag]() {
+    return "Device";
+  }
+
   /** The current status. The object keeps its identity until the status changes. */
   get status() {
     return this.#status.value;

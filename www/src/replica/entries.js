@@ -63,7 +63,9 @@ export class Codec {
     const isValid = (kind === "a Uint8Array" ? isBytes(encoded) : typeof encoded === "string") && encoded.length > 0;
     if (!isValid && (value !== undefined || !key)) throw invalid(`a value must be ${kind}, and not empty; to delete a key, call \`delete\``);
     if (kind === "JSON" && isValid) checkJson(value, encoded);
-    return { id, key, headers, value: isValid ? encoded : NO_BYTES };
+    // A draft may be posted to the worker, which fails for the Proxies of a framework's state.
+    const plainHeaders = Array.from(headers, ({ name, value }) => ({ name, value }));
+    return { id, key, headers: plainHeaders, value: isValid ? encoded : NO_BYTES };
   }
 
   /**

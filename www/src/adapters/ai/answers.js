@@ -75,6 +75,11 @@ export class Answers {
     this.#timeoutSeconds = timeoutSeconds;
   }
 
+  /** Vue wraps an object without a tag in a Proxy, through which private fields cannot be read. */
+  get [Symbol.toStringTag]() {
+    return "Answers";
+  }
+
   /**
    * Begins a turn, and stops the previous one. Returns the response to `POST /api/chat` while writing continues. Does not
    * call `generate` if the page has missed a turn (status 409), or if another request has taken the same step.

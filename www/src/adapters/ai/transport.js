@@ -72,6 +72,11 @@ export class ProglogChatTransport {
     this.#options = options;
   }
 
+  /** Vue wraps an object without a tag in a Proxy, through which private fields cannot be read. */
+  get [Symbol.toStringTag]() {
+    return "ProglogChatTransport";
+  }
+
   /**
    * Loads a chat's messages, and keeps them current with the other tabs and devices. Returns the function that stops following.
    *
