@@ -146,6 +146,16 @@ fn a_server_that_does_not_sync_takes_only_written_records() {
 }
 
 #[test]
+fn a_refused_cut_leaves_the_stream_usable() {
+    let nodes = Nodes::plain();
+    let server = serve(&nodes, "--dir shop");
+    server.ok("PUT /v1/stream/s", "[1,2]");
+    assert_eq!(server.status("DELETE /v1/records/s?after=0"), 501);
+    server.ok("POST /v1/stream/s", "3");
+    assert_eq!(server.ok("GET /v1/stream/s", ""), "[1,2,3]");
+}
+
+#[test]
 fn a_refused_sync_fails_no_written_append_of_its_commit() {
     let nodes = Nodes::start(1, "jetstream { store_dir: store }");
     let server = &serve(&nodes, "--dir shop --durability written");

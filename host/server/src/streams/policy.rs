@@ -337,6 +337,10 @@ impl StreamPolicy {
 
     /// Durably marks a cut (a truncation of the log's end) as pending, so that recovery can finish it after a crash.
     fn begin_cut(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {
+        if !self.file.home().backend.can_rewrite() {
+            // The engine will refuse the cut, so no recovery could finish it.
+            return Ok(());
+        }
         // Check for space first: to cut, the engine must copy the segment in which the log will end.
         let segments = engine.segments()?;
         let copied = segments.iter().rfind(|it| it.base < end);
@@ -663,7 +667,8 @@ impl StreamFiles for StreamPolicy {
 
     fn unfinished_cut(&self, engine: &dyn Engine) -> Outcome<Option<Offset>> {
         let config = self.file.get();
-        let Some(cut) = (config.cutting.as_ref()).filter(|_| engine.joined().is_none()) else {
+        let can_finish = || engine.joined().is_none() && self.file.home().backend.can_rewrite();
+        let Some(cut) = (config.cutting.as_ref()).filter(|_| can_finish()) else {
             return Ok(None);
         };
         let next = engine.next_offset()?;
