@@ -197,6 +197,23 @@ fn a_tenant_over_its_rate_is_told_how_long_to_wait() {
 }
 
 #[test]
+fn a_follower_from_now_misses_nothing_while_it_waits_at_the_limit() {
+    let site = site(&["--token-live-readers-max", "1"]);
+    let a = Tenant(&site, "a");
+    assert_eq!([a.create("s", &[]), a.append("s", 1)], [201, 204]);
+    let first = a.begin("GET /v1/follow?stream=s", "", b"");
+    assert_eq!(head(&first).0, 200);
+    let body = br#"{"list":[{"stream":"s","offset":"now"}]}"#;
+    let length = format!("Content-Length: {}\r\n", body.len());
+    let second = a.begin("POST /v1/follow", &length, body);
+    assert_eq!([head(&second).0, a.append("s", 2)], [200, 204]);
+    drop(first);
+    let mut lines = BufReader::new(second).lines().map(Result::unwrap);
+    let event = lines.find(|it| it.contains("upToDate")).unwrap();
+    assert!(event.contains(r#""messages":["xx"]"#), "{event}");
+}
+
+#[test]
 fn every_kind_of_live_read_counts_until_its_client_has_left() {
     let site = site(&["--token-live-readers-max", "3"]);
     let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));

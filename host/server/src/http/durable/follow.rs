@@ -399,6 +399,13 @@ impl Followed {
         }
     }
 
+    fn require_right(&self, caller: Option<&Caller>) -> Outcome<()> {
+        match self.caller.as_deref().or(caller) {
+            Some(caller) => caller.require(Right::Read, LogName::Stream(&self.name)),
+            None => Ok(()),
+        }
+    }
+
     /// Returns `source`. The first call checks the caller's rights and looks up the stream.
     fn source(
         &mut self,
@@ -406,17 +413,13 @@ impl Followed {
         caller: Option<&Caller>,
         wanted: Wanted,
     ) -> Outcome<&(Arc<ServedLog>, Payload, InUse)> {
+        // Check the right first, so that a refusal does not show whether the stream exists.
+        if self.source.is_none() {
+            self.require_right(caller)?;
+        }
         match &mut self.source {
             Some(source) => Ok(source),
             none => {
-                // Check the right first, so that a refusal does not show whether the stream exists.
-                if let Some(caller) = self.caller.as_deref().or(caller) {
-                    caller.require(Right::Read, LogName::Stream(&self.name))?;
-                }
-                if !self.is_counted {
-                    tenant::follow(1)?;
-                    self.is_counted = true;
-                }
                 let stream = server.streams()?.get(&self.name)?;
                 let payload = match wanted {
                     Wanted::Messages => Payload::Messages(Events::of(&stream)),
@@ -636,6 +639,11 @@ impl Turns {
             return Ok(early);
         }
         let followed = &mut self.streams[turn.index];
+        if !followed.is_counted {
+            followed.require_right(self.caller.as_deref())?;
+            tenant::follow(1)?;
+            followed.is_counted = true;
+        }
         let start = followed.start.clone();
         let (log, payload, _) =
             followed.source(&self.server, self.caller.as_deref(), self.wanted)?;
