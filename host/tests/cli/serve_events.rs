@@ -379,6 +379,7 @@ fn browsers_are_offered_http2_over_tls() {
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
     let client = rustls::ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap());
+    let _silent = TcpStream::connect(server.address()).unwrap();
     let socket = TcpStream::connect(server.address()).unwrap();
     let mut stream = rustls::StreamOwned::new(client.unwrap(), socket);
     stream
@@ -388,4 +389,8 @@ fn browsers_are_offered_http2_over_tls() {
     stream.read_exact(&mut frame).unwrap();
     assert_eq!(stream.conn.alpn_protocol(), Some(&b"h2"[..]));
     assert_eq!(frame[3], 4, "the first frame is SETTINGS");
+    // A connection that has sent no handshake does not delay the stop.
+    drop(stream);
+    let told = server.stop();
+    assert!(!told.contains("cut off"), "{told}");
 }

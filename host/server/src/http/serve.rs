@@ -155,7 +155,11 @@ fn serve_connection(
             // Box the handshake's future, so that its memory is freed once it completes.
             let accepting = Box::pin(async {
                 let accepting = tokio_rustls::TlsAcceptor::from(tls.config()).accept(stream);
-                let accepted = timeout(HANDSHAKE_WAIT, accepting).await.ok()?;
+                let mut stopping = watcher.clone();
+                let accepted = select! {
+                    accepted = timeout(HANDSHAKE_WAIT, accepting) => accepted.ok()?,
+                    _ = stopping.changed() => return None,
+                };
                 accepted.ok().map(Box::new)
             });
             // Ignore a failed handshake: the client has left, or has no acceptable certificate.
