@@ -75,6 +75,8 @@ struct LastRead {
     /// A hash of the bytes, or why they could not be read.
     outcome: Option<Result<[u8; 32], String>>,
     stamp: Option<Stamp>,
+    /// Whether the source was no regular file at the start. A pipe is empty once it has been read.
+    is_pipe: bool,
     /// How many tokens or keys are valid.
     count: usize,
 }
@@ -101,6 +103,7 @@ impl<T: Default + Send + Sync + 'static> Reloaded<T> {
         let (mut content, mut last) = (T::default(), LastRead::default());
         if let Address::File(file) = &place {
             last.stamp = stamp(file);
+            last.is_pipe = fs::metadata(file).is_ok_and(|it| !it.is_file());
             let bytes = read_file(file, noun)?;
             last.outcome = Some(Ok(fingerprint(&[&bytes])));
             let parsed = parse(&bytes, &content).map_err(|error| format!("{place}, {error}"))?;
@@ -225,6 +228,9 @@ impl<T: Default + Send + Sync + 'static> Reloaded<T> {
             Address::Url(url, agent) => fetch(url, agent)
                 .map_err(|error| format!("could not fetch the {noun} at {place}: {error}")),
         };
+        if last.is_pipe && bytes.as_ref().is_ok_and(Vec::is_empty) {
+            return None;
+        }
         let outcome = (bytes.as_ref().map(|it| fingerprint(&[it]))).map_err(String::clone);
         let before = last.outcome.replace(outcome);
         if before == last.outcome {
@@ -379,6 +385,21 @@ mod tests {
         }));
         assert!(seen.await.iter().all(|it| **it == b"three"));
         assert_eq!(parses.load(SeqCst), 3);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn tokens_from_a_pipe_stay_valid() {
+        use std::{io::Write, os::fd::AsRawFd};
+
+        let (reader, mut writer) = io::pipe().unwrap();
+        let hash = crate::Token::hash("secret");
+        write!(writer, r#"{{"name":"a","sha256":"{hash}"}}"#).unwrap();
+        drop(writer);
+        let path = format!("/proc/self/fd/{}", reader.as_raw_fd());
+        let source = crate::access::Lines::open(path.into()).unwrap();
+        assert_eq!(source.reload(), None);
+        assert!(source.get().find(b"secret").is_some());
     }
 
     #[test]
