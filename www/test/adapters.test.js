@@ -10,7 +10,7 @@ import { fileURLToPath } from "node:url";
 import { isDeepStrictEqual } from "node:util";
 
 import { createCollection, createLiveQueryCollection, createTransaction, eq } from "@tanstack/db";
-import { Replica } from "proglog/replica";
+import { Device, Replica } from "proglog/replica";
 import * as Y from "yjs";
 
 import { proglogCollectionOptions } from "../src/adapters/tanstack-db.js";
@@ -368,6 +368,70 @@ test("Yjs: presence reaches a newcomer, is not queued offline, and ends with its
   assert.ok(!(await stored.text()).includes("offline"));
   assert.equal((await request("HEAD", "stream/present/presence")).headers.get("stream-retain-seconds"), "60");
   assert.equal((await removals("present")).nextOffset, 0);
+});
+
+test("Yjs: presence uses the device's token, reports each failure once, and recovers from it", async (t) => {
+  const presence = `${server.url}v1/stream/lent/presence`;
+  const device = await Device.open({ directory: join(scratch.path, "lender"), token: () => writer });
+  closers.push(() => device.close());
+  const [ann, bob] = [await openDoc("lent", "lender", { presence, token: undefined }), await openDoc("lent", "bob", { presence })];
+  const setName = (/** @type {unknown} */ name) => ann.provider.awareness.setLocalState({ name });
+  const seenName = () => bob.provider.awareness.getStates().get(ann.doc.clientID)?.["name"];
+  setName("ann");
+  await becomes(seenName, "ann");
+
+  /** @type {string[]} */
+  const errors = [];
+  ann.provider.on("connection-error", ({ message }) => errors.push(message));
+  const real = fetch;
+  for (const status of [401, 403, 500]) {
+    /** @type {typeof fetch} */
+    const failing = async (url, init) => (`${url}`.startsWith(`${presence}?`) ? new Response("no", { status }) : real(url, init));
+    const { mock } = t.mock.method(globalThis, "fetch", failing);
+    setName(status);
+    await becomes(() => errors.length > 0, true);
+    mock.restore();
+    await becomes(seenName, status);
+    assert.deepEqual(errors.splice(0), [`cannot share the awareness through ${presence}: the server answers with ${status}: no`]);
+  }
+  setName(1n);
+  await becomes(() => /BigInt/.test(`${errors}`), true);
+  setName("valid");
+  await becomes(seenName, "valid");
+});
+
+test("TanStack DB: the rows and errors are those of a replaced stream, although its records have the same ids", async (t) => {
+  const logged = t.mock.method(console, "error", () => {});
+  const headers = { "content-type": "application/json" };
+  const fill = async (/** @type {string} */ text) => {
+    await request("PUT", "stream/replaced", { headers });
+    for (const key of ["1", text]) await request("POST", "records/replaced", { headers, body: JSON.stringify({ key: btoa(key), value: btoa(JSON.stringify(todo(1, text))) }) });
+  };
+  await fill("old");
+  const ann = await openTodos("replaced", "ann");
+  await ann.replica.settled();
+  ann.replica.disconnect();
+  await becomes(() => [ann.open(), ann.replica.status.state], [["old"], "offline"]);
+  await request("DELETE", "stream/replaced");
+  await fill("new");
+  ann.replica.connect();
+  await becomes(() => [ann.open(), logged.mock.callCount()], [["new"], 2]);
+});
+
+test("TanStack DB: a collection stays failed for as long as its stream has a summary", async () => {
+  const replica = await Replica.open(`${server.url}v1/stream/summed`, { token: admin, directory: join(scratch.path, "ann"), create: true, revive: true });
+  closers.push(() => replica.close());
+  const todos = createCollection(proglogCollectionOptions({ replica, getKey: (/** @type {ReturnType<typeof todo>} */ row) => row.id }));
+  closers.push(() => todos.cleanup());
+  await todos.insert(todo(1, "milk")).isPersisted.promise;
+  await replica.settled();
+  await replica.summarize(() => "summary");
+  await becomes(() => todos.status, "error");
+  await replica.append(todo(2, "eggs"), { key: "2" });
+  await replica.settled();
+  assert.equal(todos.status, "error");
+  await request("DELETE", "stream/summed");
+  await becomes(() => [todos.status, todos.size], ["ready", 0]);
 });
 
 test("TanStack DB: a live query through offline changes on two devices and a reload, without a flicker", async () => {

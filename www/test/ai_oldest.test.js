@@ -1,7 +1,7 @@
 // Tests `proglog/ai` with `ai` 7.0.83, the oldest with which version 0.3.0 worked.
 
 import assert from "node:assert/strict";
-import { readFileSync } from "node:fs";
+import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { fileURLToPath, pathToFileURL } from "node:url";
@@ -16,12 +16,13 @@ const WWW = fileURLToPath(new URL("..", import.meta.url));
 /**
  * Bundles the entry with the old SDK, which fails if that lacks an imported name.
  *
+ * @param {string} [ai] the module that stands for the SDK
  * @returns {Promise<typeof import("../src/adapters/ai.js") & Pick<typeof import("@ai-sdk/react"), "Chat">>}
  */
-async function load() {
+async function load(ai = "ai-oldest") {
   const outfile = join(scratch.path, `${crypto.randomUUID()}.mjs`);
   const contents = 'export * from "./src/adapters/ai.js"; export { AbstractChat as Chat } from "ai";';
-  const { warnings } = await build({ stdin: { contents, resolveDir: WWW }, absWorkingDir: WWW, alias: { ai: "ai-oldest" }, bundle: true, format: "esm", outfile });
+  const { warnings } = await build({ stdin: { contents, resolveDir: WWW }, absWorkingDir: WWW, alias: { ai }, nodePaths: [join(WWW, "node_modules")], bundle: true, format: "esm", outfile });
   assert.deepEqual(warnings, []);
   return import(pathToFileURL(outfile).href);
 }
@@ -89,4 +90,20 @@ test("history and follow say which version they need", async (t) => {
   const chat = { id: "1", messages: [], resumeStream: async () => {} };
   assert.throws(() => new Answers({ url: server.url, token: admin, history: "proglog" }), { kind: "Unsupported", message: /`history` needs .*7\.0\.138/ });
   assert.throws(() => new ProglogChatTransport().follow(chat), { kind: "Unsupported", message: /follow` needs .*7\.0\.138/ });
+});
+
+test("an SDK without `setOutcome`, such as 7.0.60, asks no model, and the error names the version to install", async (t) => {
+  t.mock.method(console, "warn", () => {});
+  const logged = t.mock.method(console, "error", () => {});
+  const older = join(scratch.path, "older.js");
+  writeFileSync(older, `
+    import { createUIMessageStream as create } from "ai-oldest";
+    export * from "ai-oldest";
+    export const createUIMessageStream = (options) => create({ ...options, execute: ({ writer }) => options.execute({ writer: { write: writer.write } }) });
+  `);
+  const { Answers } = await load(older);
+  let written = Promise.resolve();
+  await new Answers({ url: server.url, token: admin }).write({ user: "alice", chat: "2", messages: [], waitUntil: (it) => (written = it) }, () => assert.fail());
+  await written;
+  assert.match(`${logged.mock.calls[0]?.arguments[0]}`, /7\.0\.138.*npm install ai@7/);
 });

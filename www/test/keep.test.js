@@ -13,6 +13,7 @@ import { Device, Replica } from "../src/node/replica.js";
 import { Hub } from "../src/replica/hub.js";
 import { OwnLog } from "../src/replica/logs.js";
 import { targetOf } from "../src/replica/options.js";
+import { Reach } from "../src/replica/reach.js";
 import { NEEDS_EARLIER, extractEarlier } from "./earlier.js";
 import { admin, ask, backUp, damage, filesWith, intercept, messages, open, opened, restore, scratch, server, tokenFor, until } from "./replicas.js";
 
@@ -583,3 +584,42 @@ for (const failing of ["network", "token"]) {
     assert.deepEqual(await messages(`${name}/19`), ["saved"]);
   });
 }
+
+test("deleted notes that get no token are erased, and hold back neither other notes nor `settled`", async () => {
+  await fill("tokenless", 3);
+  const token = async (/** @type {string} */ url) => (url.endsWith("/0") ? Promise.reject(new Error("status 404")) : url.endsWith("/1") ? undefined : admin);
+  await visit("tokenless", { token });
+  for (const note of [0, 1]) {
+    await ask("DELETE", `stream/tokenless/${note}`);
+    await ask("POST", "stream/tokenless/2", "more");
+    assert.equal((await visit("tokenless", { token })).removed, note + 1);
+    assert.deepEqual(filesWith("tokenless", `text ${note}`), []);
+  }
+  assert.deepEqual(await offline("tokenless/2"), ["text 2", "more", "more"]);
+});
+
+test("pending records that get no token are reported, hold back no download, and are sent once there is one", async (t) => {
+  const goOnline = goOffline(t);
+  const replica = await open("outside", "unsigned");
+  await replica.append("saved");
+  await replica.close();
+  goOnline();
+  let isRefused = true;
+  const device = await keeping("unsigned", { token: (url) => (isRefused && url.endsWith("outside") ? Promise.reject(new Error("status 403")) : admin) });
+  await until(() => /status 403/.test(`${device.status.error}`));
+  await fill("unsigned", 1);
+  await until(() => device.status.kept === 1 && device.status.behind === 0);
+  isRefused = false;
+  await device.settled();
+  assert.deepEqual(await messages("outside"), ["saved"]);
+});
+
+test("a server counts as reachable if only the last of many streams gets a token", async (t) => {
+  const urls = Array.from({ length: 30 }, (_, n) => urlOf(`probed/${n}`));
+  const token = t.mock.fn(async (/** @type {string} */ url) => (url === urls.at(-1) ? admin : Promise.reject(new Error("status 404"))));
+  const reach = new Reach(() => urls, token, () => {});
+  t.after(() => reach.end());
+  reach.doubt(urlOf("probed/first"), new ProglogError("Unavailable", "no token"));
+  await until(() => !reach.error);
+  assert.deepEqual(token.mock.calls.map((call) => call.arguments[0]), urls);
+});

@@ -262,6 +262,28 @@ test("watch reduces each record a few times, however many are pending", async ()
   assert.ok(count === 200 && calls <= 1000, `${count} ${calls}`);
 });
 
+test("a rebase does not get the device's own record whose confirmation was lost", async (t) => {
+  let isDeaf = false;
+  intercept(t, async (url, _, real) => {
+    if (!url.endsWith("/follow")) return undefined;
+    const response = await real();
+    return new Response(response.body?.pipeThrough(new TransformStream({ transform: (bytes, all) => void (isDeaf || all.enqueue(bytes)) })), response);
+  });
+  const rebase = t.mock.fn((/** @type {any[]} */ pending, /** @type {any[]} */ confirmed) => pending.filter(({ key }) => !confirmed.some((first) => first.key === key)));
+  const replica = await open("own-seat", "own-seat", { rebase });
+  await replica.settled();
+  isDeaf = true;
+  await replica.append("taken", { key: "1" });
+  await until(async () => (await messages("own-seat")).length === 1);
+  await disconnect(replica);
+  await replica.append("free", { key: "1" });
+  isDeaf = false;
+  await ask("POST", "stream/own-seat", "other");
+  await sync(replica);
+  assert.deepEqual(rebase.mock.calls[0]?.arguments[1].map(({ value }) => value), ["other"]);
+  assert.deepEqual(await messages("own-seat"), ["taken", "other", "free"]);
+});
+
 test("a rebase gets the pending and the new records, and may change, drop and add", async () => {
   const other = await open("rebase", "rebase-a");
   /** @type {unknown[]} */

@@ -523,6 +523,96 @@ test("a question may follow a stop at once, and brings along a tool's result", a
   assert.deepEqual(backend.asked[1], ["a", "<tool-locate output-available>", "b"]);
 });
 
+/** Opens a tab, and waits until it has loaded. @param {Backend} backend @param {typeof globalThis.fetch} fetch @returns {Promise<Tab>} */
+function openLoaded(backend, fetch) {
+  return new Promise((resolve) => {
+    const tab = backend.open({}, { fetch, onLoad: () => resolve(tab) });
+  });
+}
+
+test("a question whose response was lost is in the chat once, although the database reorders keys", async (t) => {
+  const backend = new Backend("the app", new Echo().generate);
+  const reversed = (/** @type {string} */ _, /** @type {any} */ it) => (it?.constructor === Object ? Object.fromEntries(Object.entries(it).reverse()) : it);
+  backend.store = (messages) => void (backend.stored = JSON.parse(JSON.stringify(messages, reversed)));
+  const hear = deafen(t);
+  const tab = await openLoaded(backend, async (url, init) => {
+    const response = await backend.fetch(url, init);
+    if (init?.method !== "POST") return response;
+    await response.text();
+    throw new TypeError("fetch failed");
+  });
+  await tab.sendMessage({ text: "a" });
+  hear();
+  await show([tab], "ready", "a", "A!");
+});
+
+describe("a request without a response", () => {
+  /**
+   * Opens a tab whose first request with this method hangs.
+   *
+   * @param {string} method
+   * @param {Backend} backend
+   */
+  async function hanging(method, backend) {
+    /** @type {RequestInit[]} */
+    const hung = [];
+    const tab = await openLoaded(backend, (url, init) => {
+      if (init?.method !== method || hung.length > 0) return backend.fetch(url, init);
+      hung.push(init);
+      return new Promise(() => {});
+    });
+    return { tab, hung };
+  }
+
+  /** Makes the next timer of this length fire at once. @param {import("node:test").TestContext} t @param {number} skippedMs */
+  function skipTimer(t, skippedMs) {
+    const real = setTimeout;
+    const { mock } = t.mock.method(globalThis, "setTimeout", (/** @type {() => void} */ run, /** @type {number} */ ms, /** @type {[]} */ ...args) => {
+      if (ms === skippedMs) mock.restore();
+      return real(run, ms === skippedMs ? 0 : ms, ...args);
+    });
+  }
+
+  test("can be stopped, and its question comes along with the next", async (t) => {
+    const { tab, hung } = await hanging("POST", new Backend("proglog", new Echo().generate));
+    void tab.sendMessage({ text: "a" });
+    await until(() => hung[0]);
+    skipTimer(t, 10_000);
+    await tab.own.stop(tab.id);
+    await show([tab], "ready", "a");
+    assert.equal(hung[0]?.signal?.aborted, true);
+    await tab.sendMessage({ text: "b" });
+    await show([tab], "ready", "a", "b", "B!");
+  });
+
+  test("is still sent after its page has left it, and the page follows the chat again", async (t) => {
+    const backend = new Backend("proglog", new Echo().generate);
+    const { tab, hung } = await hanging("POST", backend);
+    void tab.sendMessage({ text: "a" });
+    await until(() => hung[0]);
+    skipTimer(t, 10_000);
+    await tab.stop();
+    await backend.fetch("", hung[0]);
+    await show([tab], "ready", "a", "A!");
+    assert.equal(hung[0]?.signal?.aborted, false);
+  });
+
+  test("fails if it is a stop, and lets the next question through", async (t) => {
+    const { tab } = await hanging("DELETE", new Backend("proglog", new Echo().generate));
+    skipTimer(t, 35_000);
+    await Promise.all([assert.rejects(tab.own.stop(tab.id), /no answer within 35 s/), tab.sendMessage({ text: "a" })]);
+    await show([tab], "ready", "a", "A!");
+  });
+});
+
+test("a chat keeps its question and goes on after a dead backend's pieces have expired", async () => {
+  const backend = new Backend("proglog", new Echo().generate);
+  await ask("PUT", `stream/${await prefixOf(backend)}/chat`, [{ type: "turn", turn: "dead-backends-turn", adds: ["a"] }, { type: "message", message: question("a") }]);
+  const tab = backend.open({ messages: [question("a")] }, { follows: false });
+  await tab.sendMessage({ text: "b" });
+  await show([backend.open()], "ready", "a", "b", "B!");
+});
+
 test("a stop reaches a question that arrives after its request has failed", async () => {
   const model = new Echo();
   model.shut();

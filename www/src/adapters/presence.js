@@ -6,6 +6,10 @@
 import { Replica } from "proglog/replica";
 import { applyAwarenessUpdate, encodeAwarenessUpdate, removeAwarenessStates } from "y-protocols/awareness";
 
+import { NEW_TOKEN } from "../replica/options.js";
+import { attempt } from "../replica/status.js";
+import { pause, within } from "../waiting.js";
+
 /** @typedef {import("y-protocols/awareness").Awareness} Awareness */
 /** @typedef {import("proglog/replica").Options} Options */
 
@@ -16,7 +20,10 @@ const TYPE = "application/octet-stream";
 const RETENTION = { retainBytes: 64 << 10, retainSeconds: 60 };
 /** The pause after each post. Changes during it are sent as one. */
 const PAUSE_MS = 50;
+/** The pause doubles with each failure, up to the interval at which an awareness renews its state. */
+const PAUSE_MS_MAX = 15_000;
 const POST_MS_MAX = 10_000;
+const TOKEN_MS_MAX = 20_000;
 
 /** Returns whether a replica is receiving records, even if sending is stuck. @param {Replica["status"]} status */
 export function follows({ state, isStuck }) {
@@ -28,14 +35,15 @@ export class Presence {
   #awareness;
   #token;
   #onError;
+  #onConnectionError;
   #opened;
-  /** The cached token, cleared when the server answers 401. @type {string | undefined} */
+  /** The cached token, cleared when the server rejects it. @type {string | undefined} */
   #bearer;
   #isLive = false;
-  #isClosed = false;
+  #closed = new AbortController();
   #isPosting = false;
-  /** Set once the server has said that the token may not append. Others' states still arrive. */
-  #isForbidden = false;
+  /** How many posts in a row have failed. Others' states still arrive. */
+  #failures = 0;
   /** The kind of the next record to post, if one is due. @type {number | undefined} */
   #due;
 
@@ -44,12 +52,14 @@ export class Presence {
    * @param {Awareness} awareness
    * @param {Pick<Options, "token" | "user" | "directory" | "memory">} access
    * @param {(error: unknown) => void} onError
+   * @param {(error: Error) => void} onConnectionError
    */
-  constructor(url, awareness, access, onError) {
+  constructor(url, awareness, access, onError, onConnectionError) {
     this.#url = url;
     this.#awareness = awareness;
     this.#token = access.token;
     this.#onError = onError;
+    this.#onConnectionError = onConnectionError;
     awareness.on("update", this.#onUpdate);
     globalThis.addEventListener?.("pagehide", this.#leave);
     this.#opened = this.#open(access).catch(onError);
@@ -57,7 +67,7 @@ export class Presence {
 
   async close() {
     this.#leave();
-    this.#isClosed = true;
+    this.#closed.abort();
     this.#setLive(false);
     this.#awareness.off("update", this.#onUpdate);
     globalThis.removeEventListener?.("pagehide", this.#leave);
@@ -68,15 +78,22 @@ export class Presence {
   async #open(access) {
     const replica = await Replica.open(this.#url, { ...access, type: TYPE, create: RETENTION });
     let last = -1n;
-    replica.subscribe(({ confirmed }) => {
+    replica.subscribe(({ reset, confirmed }) => {
+      // A stream that was truncated or replaced uses its offsets again.
+      if (reset && (confirmed.at(-1)?.offset ?? -1n) < last) {
+        last = -1n;
+        if (this.#isLive) this.#announce(ARRIVED);
+        return;
+      }
       // Skip records from before this connection, because their senders may have left.
       if (this.#isLive) for (const { offset = 0n, value } of confirmed) if (offset > last) this.#receive(value);
       last = confirmed.at(-1)?.offset ?? last;
     });
     const onStatus = () => {
       const { error } = replica.status;
-      this.#setLive(follows(replica.status) && !this.#isClosed);
-      if (error?.kind === "Refused") this.#onError(new Error(`cannot share the awareness through ${this.#url}: ${error.message}`));
+      this.#setLive(follows(replica.status) && !this.#closed.signal.aborted);
+      if (error?.kind === "Refused") this.#onError(this.#explain(error));
+      else if (error && error.kind !== "Closed") this.#onConnectionError(this.#explain(error));
     };
     replica.onStatus(onStatus);
     onStatus();
@@ -119,42 +136,66 @@ export class Presence {
 
   async #postDue() {
     this.#isPosting = true;
-    while (this.#due !== undefined && this.#isLive && !this.#isForbidden) {
+    while (this.#due !== undefined && this.#isLive) {
       const kind = this.#due;
       this.#due = undefined;
-      await this.#post(kind, this.#awareness.getStates());
-      await new Promise((resolve) => setTimeout(resolve, PAUSE_MS));
+      try {
+        await this.#post(kind, this.#awareness.getStates());
+        this.#failures = 0;
+      } catch (error) {
+        this.#due ||= kind;
+        const isFirst = this.#failures++ === 0;
+        if (isFirst && this.#isLive) attempt(() => this.#onConnectionError(this.#explain(error)));
+      }
+      await pause(Math.min(PAUSE_MS * 2 ** this.#failures, PAUSE_MS_MAX), this.#closed.signal);
     }
+    this.#failures = 0;
     this.#isPosting = false;
   }
 
   #leave = () => {
-    if (this.#isLive && !this.#isForbidden) void this.#post(CHANGED, new Map());
+    // If this fails, the others drop the state after 30 s.
+    if (this.#isLive) this.#post(CHANGED, new Map()).catch(() => {});
   };
 
   /**
-   * Posts this client's state. A post that fails is not repeated: the awareness renews its state every 15 s.
+   * Posts this client's state. If the cached token is rejected, tries once more with a new one.
    *
    * @param {number} kind
    * @param {Map<number, any>} states
+   * @returns {Promise<void>}
    */
   async #post(kind, states) {
     const update = encodeAwarenessUpdate(this.#awareness, [this.#awareness.clientID], states);
     const body = new Uint8Array(1 + update.length).fill(kind, 0, 1);
     body.set(update, 1);
-    try {
-      for (let attempt = 0; attempt < 2; attempt++) {
-        this.#bearer ??= typeof this.#token === "function" ? await this.#token() : this.#token;
-        const headers = { "content-type": TYPE, ...(this.#bearer && { authorization: `Bearer ${this.#bearer}` }) };
-        const request = { method: "POST", headers, body, keepalive: states.size === 0, signal: AbortSignal.timeout(POST_MS_MAX) };
-        const answer = await fetch(`${this.#url}?durability=written`, request);
-        await answer.arrayBuffer();
-        this.#isForbidden = answer.status === 403;
-        if (answer.status !== 401) return;
-        this.#bearer = undefined;
-      }
-    } catch {
-      // Ignore network and token errors. The document's replica reports both.
+    const wasCached = this.#bearer !== undefined;
+    const bearer = this.#bearer ?? (await within({ signals: [], ms: TOKEN_MS_MAX, keepsAlive: false }, () => this.#newToken()));
+    this.#bearer = bearer;
+    const headers = { "content-type": TYPE, ...(bearer && { authorization: `Bearer ${bearer}` }) };
+    const { ok, status, text } = await within({ signals: [], ms: POST_MS_MAX, keepsAlive: false }, async (signal) => {
+      const answer = await fetch(`${this.#url}?durability=written`, { method: "POST", headers, body, keepalive: states.size === 0, signal });
+      return { ok: answer.ok, status: answer.status, text: await answer.text() };
+    });
+    if (status === 401 || status === 403) {
+      this.#bearer = undefined;
+      if (wasCached) return this.#post(kind, states);
     }
+    if (!ok) throw new Error(`the server answers with ${status}: ${text.slice(0, 200)}`);
+  }
+
+  /** Returns the provider's token, or else the device's, or else "". */
+  async #newToken() {
+    const own = this.#token;
+    const given = typeof own === "function" ? await own() : own || (await (await this.#opened)?.[NEW_TOKEN]());
+    const token = given?.trim() ?? "";
+    // The error from `fetch` would quote the token.
+    if (/[^\t -~\x80-\xff]/.test(token)) throw new Error("HTTP does not allow the token; check it for line breaks");
+    return token;
+  }
+
+  /** @param {any} cause */
+  #explain(cause) {
+    return new Error(`cannot share the awareness through ${this.#url}: ${cause?.message ?? cause}`, { cause });
   }
 }

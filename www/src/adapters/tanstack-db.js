@@ -77,11 +77,15 @@ export function proglogCollectionOptions({ replica, parse = (json) => json, onEr
   const sync = ({ begin, write, commit, markReady, markError }) => {
     const rows = new Rows(config.getKey, parse, onError);
     let isReady = false;
+    let hasSummary = false;
     const onChange = (/** @type {Change} */ change) => {
+      if (change.reset) hasSummary = change.summary !== undefined;
       if (change.summary) {
         isReady = false;
         return markError(new ProglogError("Unsupported", "a collection cannot read the stream's summary; use a stream that compacts itself by key"));
       }
+      // The records after a summary are only some of the rows.
+      if (hasSummary) return;
       const messages = rows.apply(change);
       if (messages.length > 0) {
         begin();
@@ -108,7 +112,7 @@ class Rows {
   #getKey;
   #parse;
   #onError;
-  /** The ids of the invalid records already passed to `onError`. @type {Set<string>} */
+  /** Identifies the invalid records already passed to `onError`. @type {Set<string>} */
   #reported = new Set();
   /** @type {Map<string, Entry>} */
   #confirmed = new Map();
@@ -159,7 +163,8 @@ class Rows {
   #show(name) {
     const entry = this.#pending.get(name) ?? this.#confirmed.get(name);
     const shown = this.#shown.get(name);
-    if (entry?.id === shown?.entry.id && entry?.isPending === shown?.entry.isPending) return [];
+    // Equal ids would prove nothing: the id of a backend's record is its offset, which a replaced stream uses again.
+    if (entry === shown?.entry) return [];
     const row = entry && this.#rowOf(entry);
     if (entry && row) this.#shown.set(name, { entry, key: row.key });
     else this.#shown.delete(name);
@@ -196,8 +201,9 @@ class Rows {
    * @returns {undefined}
    */
   #report(entry, reason) {
-    if (this.#reported.has(entry.id)) return;
-    this.#reported.add(entry.id);
+    const identity = JSON.stringify([entry.id, entry.key, entry.timestampMs, reason]);
+    if (this.#reported.has(identity)) return;
+    this.#reported.add(identity);
     const which = entry.key === undefined ? entry.id : `of the key ${JSON.stringify(entry.key)}`;
     // Defer `onError`, so that an exception in it does not stop the collection.
     queueMicrotask(() => this.#onError(new ProglogError("InvalidArgument", `the collection leaves out the record ${which}: ${reason}`), entry));

@@ -248,6 +248,11 @@ export class ProglogProvider extends Connector {
 
   #fail = (/** @type {unknown} */ error) => this.emit("error", [error]);
 
+  /** Stays silent while the document is offline too, which has been reported. @param {Error} error */
+  #onPresenceError = (error) => {
+    if (this.synced) this.emit("connection-error", [error]);
+  };
+
   /**
    * Detaches the `update` listener during this provider's own transactions. With a listener attached, Yjs would encode
    * everything that the transaction adds, even a whole summary.
@@ -373,7 +378,7 @@ export class ProglogProvider extends Connector {
     if (state !== "catching-up") this.#wasOffline = state === "offline";
     this.#maintain(this.#hasWritten && before?.state !== "live");
     if (isLive && this.#isOnline && this.#presenceUrl) {
-      this.#presence ??= new Presence(this.#presenceUrl, this.awareness, this.#access, this.#fail);
+      this.#presence ??= new Presence(this.#presenceUrl, this.awareness, this.#access, this.#fail, this.#onPresenceError);
     }
     // The replica was removed, as when the user logs out.
     if (error?.kind === "Closed") this.#closePresence().catch(this.#fail);

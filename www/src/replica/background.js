@@ -131,7 +131,7 @@ export class Background {
   #serverOf(url) {
     let server = this.#servers.get(serverOf(url));
     if (!server) {
-      const urls = () => [...(server?.send ?? []), ...(server?.download ?? [])].flatMap((name) => this.#needs.get(name)?.url ?? []);
+      const urls = () => [...(server?.send ?? []), ...(server?.batch ?? []), ...(server?.download ?? [])].flatMap((name) => this.#needs.get(name)?.url ?? []);
       server = { send: new Set(), download: new Set(), batch: new Set(), batchFailures: 0, reach: new Reach(urls, this.#token, this.#changed) };
       this.#servers.set(serverOf(url), server);
     }
@@ -143,6 +143,7 @@ export class Background {
     const { need, url = "" } = this.#needs.get(name) ?? {};
     if (!need || this.#drains.has(name) || this.#failures.get(name)?.timer) return;
     this.#serverOf(url)[need === "download" && !this.#singles.has(name) ? "batch" : need].add(name);
+    this.#serverOf(url).reach.noteWaiting(url);
   }
 
   /** Asks the hub for one batch. Its replicas stay queued until the hub reports them as current. @param {Server} server */

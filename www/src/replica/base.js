@@ -8,7 +8,7 @@ import { callBack } from "./callbacks.js";
 import { Client } from "./client.js";
 import { Drain } from "./drain.js";
 import { Codec, asList, summaryOf } from "./entries.js";
-import { checkReplicaOptions, creationOf, targetOf } from "./options.js";
+import { NEW_TOKEN, checkReplicaOptions, creationOf, targetOf } from "./options.js";
 import { NO_BYTES, encode } from "./records.js";
 import { Status as Observed, attempt } from "./status.js";
 import { Watch } from "./watch.js";
@@ -316,6 +316,16 @@ export class ReplicaBase {
    */
   dismiss(id) {
     return this.#call("dismiss", `${id}`);
+  }
+
+  /**
+   * Internal: returns a token for this stream from whoever supplies the replica's, such as a device in any tab. A leader
+   * of version 0.5.0 or earlier returns undefined.
+   *
+   * @returns {Promise<string | undefined>}
+   */
+  [NEW_TOKEN]() {
+    return this.#client.connection.call("token", [undefined, this.#target.name]);
   }
 
   /** Stops syncing, unless another tab has the replica open and connected. */

@@ -29,7 +29,8 @@ export async function callBack({ name, args, sources }, { token, rebase, resend 
   codec.check(args[0], true);
   const unused = new Map(entries.map((entry) => [entry.id, entry]));
   const missed = args[2] && { summary: summaryOf(args[2].summary) };
-  const drafts = asList(await rebase?.(entries, codec.entries(args[1], sources), missed)).map((record) => {
+  const ofOthers = codec.entries(args[1], sources).filter(({ isMine }) => !isMine);
+  const drafts = asList(await rebase?.(entries, ofOthers, missed)).map((record) => {
     const { id = newId(), timestampMs } = unused.get(record?.id) ?? {};
     unused.delete(id);
     return { ...codec.draft(record, id), timestampMs };

@@ -62,6 +62,8 @@ import { Status } from "./status.js";
 /** @import { Listed } from "./overview.js" */
 
 const EARLIER = "a tab with an earlier version of proglog has the replicas; reload or close it";
+/** How long to wait for a stream's token if its prefix's token would do as well. */
+const OWN_TOKEN_MS_MAX = 5000;
 
 /** All of a user's replicas. While a device is open, even closed replicas send their pending records. */
 export class DeviceBase {
@@ -201,10 +203,10 @@ export class DeviceBase {
     const tokenFor = (/** @type {string} */ url) => tokenOf(typeof token === "function" ? () => token(url) : token);
     const [keep] = await Promise.all([Promise.all([urls].flat().map((url) => targetOf(url, true))), removals]);
     const client = (this.#client = await Client.take(await homeOf(options)));
-    this.#background = new Background(client, tokenFor, () => this.#update());
+    this.#background = new Background(client, (url) => this.#tokenToCheck(url, tokenFor), () => this.#update());
     this.#wish = { id: client.newId(), callbacks: token ? ["token"] : [], keep };
     const hear = (/** @type {any} */ { replicas, feeds, isAll, removed, call, target }) => {
-      if (call) return client.reply(target, call, () => tokenFor(target.url));
+      if (call) return client.reply(target, call, () => (this.#isGone(target.name) ? this.#tokenToCheck(target.url, tokenFor) : tokenFor(target.url)));
       const listed = new Map(replicas);
       for (const name of isAll ? this.#replicas.keys() : []) if (!listed.has(name)) listed.set(name, undefined);
       for (const [name, one] of listed) this.#note(name, one, Boolean(feeds));
@@ -220,6 +222,28 @@ export class DeviceBase {
     await this.#attach();
     if (this.#ended) throw this.#ended;
     return this;
+  }
+
+  /** Returns whether the change feed lacks a replica's stream, and the replica connects only to confirm that. @param {string} name */
+  #isGone(name) {
+    const { removal, isUnnamed, isOpen, pending } = this.#replicas.get(name) ?? {};
+    return Boolean(removal || isUnnamed) && !isOpen && !pending;
+  }
+
+  /**
+   * Returns a token for checking whether a stream exists. Falls back to the token of its kept prefix, because an
+   * application may give none for a deleted stream.
+   *
+   * @param {string} url
+   * @param {(url: string) => Promise<string | undefined>} tokenFor
+   */
+  async #tokenToCheck(url, tokenFor) {
+    const prefix = this.#wish.keep.find((kept) => url.startsWith(kept.url));
+    if (!prefix) return tokenFor(url);
+    const { signal } = this.#stop;
+    const own = await within({ signals: [signal], ms: OWN_TOKEN_MS_MAX }, () => tokenFor(url)).catch(() => undefined);
+    signal.throwIfAborted();
+    return own || tokenFor(prefix.url);
   }
 
   #attach() {

@@ -99,6 +99,8 @@ export class Hub {
       case "refresh":
         this.#overview.restartFeeds(true);
         return true;
+      case "token":
+        return later(Promise.resolve(this.#sessions.get(first)?.online?.newToken()));
       case "space":
         return later(Promise.resolve(this.#storage.space?.()));
       case "wake":

@@ -96,6 +96,11 @@ export class Online {
     return ![409, 412].includes(answer.status) && Boolean(checked(answer));
   }
 
+  /** Asks the application for a token for this stream, bypassing the cached one. */
+  async newToken() {
+    return (await this.#signer.take(new Source())).text;
+  }
+
   end() {
     const link = this.#link;
     this.#stop.abort();

@@ -58,6 +58,9 @@ export const HOME_OPTIONS = ["user", "directory", "memory", "persist", "wasmUrl"
 const OPTIONS = ["token", "type", "create", "revive", "online", "rebase", "resend", ...HOME_OPTIONS];
 const LIMITS = { retainBytes: "stream-retain-bytes", retainSeconds: "stream-retain-seconds", ttlSeconds: "stream-ttl" };
 
+/** Names an internal method of a replica. It is registered, because the adapters are bundled separately. */
+export const NEW_TOKEN = Symbol.for("proglog.newToken");
+
 /** Ends the name of a kept prefix in the catalogue. */
 export const FEED = ".feed";
 /** Is between the server and the name in a stream's URL. */

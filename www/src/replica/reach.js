@@ -18,6 +18,9 @@ export class Reach {
   #changed;
   /** The stream whose request has failed. */
   #url = "";
+  /** The streams that may have a fault of their own, such as a refused token. The others are probed first. @type {Set<string>} */
+  #suspects = new Set();
+  #hasOnlySuspects = false;
   #probing = new AbortController();
 
   /**
@@ -35,7 +38,13 @@ export class Reach {
   doubt(url, error) {
     if (this.error) return;
     [this.#url, this.error] = [url, error];
+    this.#suspects = new Set([url]);
     this.probeNow();
+  }
+
+  /** Probes a stream that has begun to wait, if only other streams' faults may hold it back. @param {string} url */
+  noteWaiting(url) {
+    if (this.error && this.#hasOnlySuspects && !this.#suspects.has(url)) this.probeNow();
   }
 
   probeNow() {
@@ -49,22 +58,40 @@ export class Reach {
 
   /** @param {AbortSignal} ended */
   async #probe(ended) {
-    for (let failures = 0; !ended.aborted; failures++) {
+    for (let failures = 0; !ended.aborted; ) {
       // Take turns among the streams, because the fault may be that of one.
-      const urls = [...this.#urls(), this.#url];
+      const waiting = [...this.#urls(), this.#url];
+      const unsuspected = waiting.filter((url) => !this.#suspects.has(url));
+      this.#hasOnlySuspects = unsuspected.length === 0;
+      const urls = this.#hasOnlySuspects ? waiting : unsuspected;
       const url = /** @type {string} */ (urls[failures % urls.length]);
-      const ask = async (/** @type {AbortSignal} */ signal) => {
-        const token = (await this.#token(url))?.trim();
-        const remote = new Remote(url, token ? { authorization: `Bearer ${token}` } : {}, "token");
-        return remote.request(`stream/${url.slice(url.indexOf(STREAMS) + STREAMS.length)}`, { method: "HEAD" }, undefined, signal, () => {});
-      };
-      const answer = await within({ signals: [ended], ms: ANSWERED_MS_MAX }, ask).catch(() => undefined);
+      const { answer, hasTokenFailed } = await this.#ask(url, ended);
       if (ended.aborted) return;
-      if (answer && !isTemporary(answer.status)) break;
-      await pause(Math.max(varied(retryMs(failures)), answer?.waitMs ?? 0), ended);
+      const isServerUp = answer && !isTemporary(answer.status);
+      if (isServerUp && !hasTokenFailed) break;
+      if (answer) this.#suspects.add(url);
+      if (isServerUp && !this.#hasOnlySuspects) continue;
+      await pause(Math.max(varied(retryMs(failures++)), answer?.waitMs ?? 0), ended);
     }
     if (ended.aborted) return;
     this.error = undefined;
     this.#changed();
+  }
+
+  /**
+   * Requests a stream's headers. Does so even if the function `token` fails, to tell a refusal from a network outage.
+   *
+   * @param {string} url
+   * @param {AbortSignal} ended
+   */
+  async #ask(url, ended) {
+    const limits = { signals: [ended], ms: ANSWERED_MS_MAX };
+    const [given] = await Promise.allSettled([within(limits, () => this.#token(url))]);
+    const token = given.status === "fulfilled" ? given.value?.trim() : undefined;
+    const head = async (/** @type {AbortSignal} */ signal) => {
+      const remote = new Remote(url, token ? { authorization: `Bearer ${token}` } : {}, "token");
+      return remote.request(`stream/${url.slice(url.indexOf(STREAMS) + STREAMS.length)}`, { method: "HEAD" }, undefined, signal, () => {});
+    };
+    return { answer: await within(limits, head).catch(() => undefined), hasTokenFailed: given.status === "rejected" };
   }
 }

@@ -51,8 +51,7 @@ export class Signer {
   }
 
   /** @throws {Passing} */
-  take() {
-    const source = this.#source;
+  take(source = this.#source) {
     return source.take(async () => {
       const own = this.#givers();
       const givers = own.length > 0 ? own : this.#borrowed();

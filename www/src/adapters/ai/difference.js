@@ -3,7 +3,7 @@
 import { isToolUIPart } from "ai";
 
 import { checksum } from "../../digest.js";
-import { isSame, progressOf, withResults } from "./transcript.js";
+import { isSame, progressOf, sortedJson, withResults } from "./transcript.js";
 
 /** @typedef {import("./transcript.js").Message} Message */
 
@@ -19,7 +19,7 @@ const NO_PARTS = [{ type: "text", text: "" }];
  * @param {Message[]} messages
  */
 export function fingerprintOf(messages, count = messages.length) {
-  const each = messages.slice(0, count).map((it) => checksum(JSON.stringify(it, withSortedKeys)));
+  const each = messages.slice(0, count).map((it) => checksum(sortedJson(it)));
   return [count, ...OMITTED.filter((it) => it < count).map((it) => checksum(each.slice(0, count - it).join("")))].join("-");
 }
 
@@ -56,9 +56,4 @@ export function onlyNew(messages, chat, accepted) {
 /** @param {Message} message */
 export function isOnlyId(message) {
   return isSame(message, { ...message, parts: NO_PARTS });
-}
-
-/** A database may reorder the keys. @param {string} _ @param {unknown} value */
-function withSortedKeys(_, value) {
-  return value && typeof value === "object" && !Array.isArray(value) ? Object.fromEntries(Object.entries(value).sort(([a], [b]) => (a < b ? -1 : 1))) : value;
 }

@@ -76,6 +76,15 @@ export class Follower {
     return this.#unsent.length > 0 ? this.#sendError : undefined;
   }
 
+  get timeoutSeconds() {
+    return this.#grant?.timeoutSeconds;
+  }
+
+  /** @param {string} turn */
+  hasTurn(turn) {
+    return Boolean(this.#chat?.turns.has(turn));
+  }
+
   get lastQuestion() {
     return this.#chat?.lastExchange[0];
   }

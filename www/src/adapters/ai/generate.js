@@ -4,6 +4,7 @@ import { createUIMessageStream } from "ai";
 
 import { invalid } from "../../check.js";
 import { within } from "../../waiting.js";
+import { oldSdkError } from "./protocol.js";
 import { joinDeltas } from "./replay.js";
 
 /** @typedef {import("./transcript.js").Message} Message */
@@ -83,6 +84,7 @@ async function relay(messages, chunks, stopped, forward) {
     generateId: () => crypto.randomUUID(),
     execute: ({ writer }) =>
       within({ signals: [stopped] }, async () => {
+        if (!writer.setOutcome) throw oldSdkError("proglog/ai");
         for await (const chunk of await chunks()) {
           if (stopped?.aborted) return;
           write(writer, chunk);

@@ -2,7 +2,7 @@
 
 import { invalid } from "../../check.js";
 import { isOnlyId } from "./difference.js";
-import { isSame, progressOf, stepOf, withResults } from "./transcript.js";
+import { isSame, progressOf, sortedJson, stepOf, withResults } from "./transcript.js";
 
 /** @typedef {import("./transcript.js").Message} Message */
 /** @typedef {import("./transcript.js").Transcript} Transcript */
@@ -64,7 +64,7 @@ export function changeOf(chat, sent, version, droppedIds) {
   if (known === sent.length - 1) {
     // An edit or a regeneration may drop later questions only if the page has shown them.
     if (chat.message(last.id)?.role !== "user" || (hasMissed && version === undefined)) return undefined;
-    return { drops: [...drops, ...later], sets: JSON.stringify(last) === JSON.stringify(chat.message(last.id)) ? [] : [last] };
+    return { drops: [...drops, ...later], sets: sortedJson(last) === sortedJson(chat.message(last.id)) ? [] : [last] };
   }
   // A new question drops only what the page names. If the page sends only that question, its version says what it follows.
   if (hasMissed && (sent.length > 1 || version === undefined)) return undefined;

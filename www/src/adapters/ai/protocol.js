@@ -91,5 +91,10 @@ export function warnOfOldSdk(isSeven = true) {
 
 /** @param {string} feature @param {boolean} [isSeven] */
 export function requireCurrentSdk(feature, isSeven = true) {
-  if (!isSeven || !isSdkCurrent()) throw new ProglogError("Unsupported", `${feature} needs ${UPGRADE}`);
+  if (!isSeven || !isSdkCurrent()) throw oldSdkError(feature);
+}
+
+/** @param {string} feature */
+export function oldSdkError(feature) {
+  return new ProglogError("Unsupported", `${feature} needs ${UPGRADE}`);
 }

@@ -131,7 +131,15 @@ export class Transcript {
 
 /** @param {Message} message @param {Message | undefined} other */
 export function isSame(message, other) {
-  return JSON.stringify(message.parts) === JSON.stringify(other?.parts);
+  return sortedJson(message.parts) === sortedJson(other?.parts);
+}
+
+/** Returns JSON for comparing messages. Its keys are sorted, because a database may reorder them. @param {unknown} root */
+export function sortedJson(root) {
+  return JSON.stringify(root, (_, value) => {
+    if (!value || typeof value !== "object" || Array.isArray(value)) return value;
+    return Object.fromEntries(Object.entries(value).sort(([a], [b]) => (a < b ? -1 : 1)));
+  });
 }
 
 /** Returns a number that grows as an answer gets parts, and as its tools get approvals and results. @param {Message} message */

@@ -4,22 +4,30 @@ import { HttpChatTransport, generateId } from "ai";
 
 import { checkOptions, invalid } from "../../check.js";
 import { ProglogError } from "../../error.js";
-import { pause, within } from "../../waiting.js";
+import { Late, pause, within } from "../../waiting.js";
 import { Connection, isLasting } from "./connection.js";
 import { Failed } from "./failed.js";
 import { Follower } from "./follower.js";
 import { OUTDATED, acceptOf, dropsOf, requireCurrentSdk, warnOfOldSdk } from "./protocol.js";
 import { Reading, grantIn } from "./reading.js";
 import { chunksOf } from "./replay.js";
-import { timingOf } from "./timing.js";
+import { Submission } from "./submission.js";
+import { TIMEOUT_SECONDS, timingOf } from "./timing.js";
 
 /** @typedef {import("./protocol.js").Grant} Grant */
 /** @typedef {Parameters<import("ai").ChatTransport<any>["reconnectToStream"]>[0]} ChatRequest */
+
+/** The backend retries for `timeoutSeconds`. A page waits this much longer for its response. */
+const RESPONSE_MARGIN_MS = 5000;
 
 /** What a transport is doing for one chat. */
 class Activity {
   /** Resolves when the backend has responded to the latest question. @type {Promise<unknown> | undefined} */
   sending;
+  /** The request of the latest question. @type {Submission | undefined} */
+  submission;
+  /** The backend's setting, from the latest answer. */
+  timeoutSeconds = TIMEOUT_SECONDS;
   /** Resolves when the next question may be sent: it must neither overtake a stop, nor cut off an answer that is being stored. @type {Promise<unknown> | undefined} */
   settled;
   /** One entry for each question that is being sent, and each answer that is being read. @type {Set<{ signal?: AbortSignal | undefined }>} */
@@ -38,6 +46,18 @@ class Activity {
 
   get isBusy() {
     return this.tasks.size > 0;
+  }
+
+  get timing() {
+    return timingOf(this.follower?.timeoutSeconds ?? this.timeoutSeconds);
+  }
+
+  /** Waits until a question or a stop may be sent. Gives up on an earlier question that gets no response. */
+  async awaitEarlier() {
+    const { submission } = this;
+    submission?.hurry();
+    await Promise.all([this.sending, this.settled]);
+    submission?.discard();
   }
 
   /** Returns the function that ends the task. @param {AbortSignal | undefined} signal */
@@ -110,19 +130,28 @@ export class ProglogChatTransport {
     const { follower, failed } = activity;
     const question = messages.findLast((it) => it.role === "user");
     const [end, fail] = [activity.begin(abortSignal), follower?.sending(messages.at(-1))];
-    // Omit the abort signal, so that the question is sent even if its component unmounts.
-    const send = () => {
-      activity.unanswered = generateId();
+    const submission = new Submission();
+    // Replace the SDK's abort signal, so that the question is sent even if its component unmounts.
+    const send = async (/** @type {AbortSignal} */ discarded) => {
+      activity.unanswered = submission.turn;
       const accept = acceptOf("text/event-stream", { turn: activity.unanswered, version: follower?.version, drops: dropsOf(failed.drops(messages)) });
       const needed = follower && this.#options.onlyNewMessages ? follower.onlyNew(messages) : messages;
-      return this.#backend({ accept }).sendMessages({ ...request, messages: needed, abortSignal: undefined });
+      const body = await this.#backend({ accept }).sendMessages({ ...request, messages: needed, abortSignal: discarded });
+      return reading.fromResponse(body, abortSignal);
     };
-    const sent = Promise.all([activity.sending, activity.settled]).then(send).then((body) => reading.fromResponse(body, abortSignal));
+    const sent = activity.awaitEarlier().then(async () => {
+      const response = await submission.send(send, activity.timing.requestMs);
+      if (!response) throw stopped();
+      return response;
+    });
+    activity.submission = submission;
     activity.sending = sent.then(({ grant }) => {
       activity.unanswered = undefined;
       failed.keep(messages);
       follower?.accept(turnOf(grant), messages);
     }, (error) => {
+      // Only the response was lost, so the next question follows this turn.
+      if (submission.isAbandoned && follower?.hasTurn(submission.turn)) return follower.accept(submission.turn, messages);
       fail?.(error);
       if (error.message === OUTDATED) {
         failed.keep([]);
@@ -138,6 +167,8 @@ export class ProglogChatTransport {
       activity.turn = turnOf(grant) || generateId();
       return this.#read(grant, request, reading, end, question, closed);
     } catch (error) {
+      // A follower shows no other tab's turns until the task ends.
+      if (follower) submission.hurry();
       void activity.sending.then(end);
       throw error;
     }
@@ -148,7 +179,7 @@ export class ProglogChatTransport {
     const { chatId, abortSignal } = request;
     const [activity, ageMs] = [this.#activity(chatId), performance.now() - this.#loadedMs];
     const { sending } = activity;
-    await sending;
+    if (sending) await within({ signals: [abortSignal], ms: activity.timing.timeoutMs }, () => sending).catch(() => {});
     const grant = activity.follower ? activity.follower.running() : await this.#grant(request);
     if (activity.sending !== sending) {
       // A new question was sent meanwhile. Wait for the abort: returning now would make the SDK report "ready" too early.
@@ -175,7 +206,7 @@ export class ProglogChatTransport {
     if (typeof chatId !== "string") throw invalid("stop needs the chat's id; call `transport.stop(chat.id)`");
     const activity = this.#activity(chatId);
     const { asked } = activity;
-    const stopping = Promise.all([activity.sending, activity.settled]).then(() => this.#stop(chatId, { unanswered: activity.unanswered }));
+    const stopping = activity.awaitEarlier().then(() => this.#stop(chatId, { unanswered: activity.unanswered }));
     activity.settled = stopping.catch(() => {});
     await stopping;
     // Another instance of the backend may need a heartbeat to notice.
@@ -184,13 +215,31 @@ export class ProglogChatTransport {
 
   /** @param {string} chatId @param {import("./protocol.js").Wishes} wishes with `turn`, no later turn is stopped */
   #stop(chatId, wishes) {
-    return this.#backend({ accept: acceptOf("text/plain", wishes) }, "DELETE").reconnectToStream({ chatId });
+    const backend = this.#backend({ accept: acceptOf("text/plain", wishes) }, "DELETE");
+    return this.#withTimeout({ chatId }, (abortSignal) => backend.reconnectToStream({ chatId, abortSignal }));
   }
 
   /** @param {ChatRequest} request */
-  async #grant(request) {
-    const body = await this.#backend({}).reconnectToStream(request);
-    return body && grantIn(await new Response(body).text());
+  #grant(request) {
+    return this.#withTimeout(request, async (abortSignal) => {
+      const body = await this.#backend({}).reconnectToStream({ ...request, abortSignal });
+      return body && grantIn(await new Response(body).text());
+    });
+  }
+
+  /**
+   * Makes a small request to the backend. Without a response, it fails like a lost connection.
+   *
+   * @template T
+   * @param {ChatRequest} request
+   * @param {(signal: AbortSignal) => Promise<T>} send
+   */
+  async #withTimeout({ chatId, abortSignal }, send) {
+    try {
+      return await within({ signals: [abortSignal], ms: this.#activity(chatId).timing.timeoutMs + RESPONSE_MARGIN_MS }, send);
+    } catch (error) {
+      throw error instanceof Late ? new TypeError(`network error: the backend gave ${error.message}`) : error;
+    }
   }
 
   /**
@@ -207,6 +256,7 @@ export class ProglogChatTransport {
   #read(grant, request, reading, end, question, response) {
     const [activity, cancel] = [this.#activity(request.chatId), new AbortController()];
     const { follower, turn } = activity;
+    activity.timeoutSeconds = grant.timeoutSeconds;
     const renew = async (/** @type {AbortSignal} */ abortSignal) =>
       (await this.#grant({ ...request, abortSignal })) ?? Promise.reject(new ProglogError("Closed", "the answer has expired; load the chat again"));
     within({ signals: [cancel.signal, request.abortSignal] }, async (ended) => {

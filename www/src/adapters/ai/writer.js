@@ -3,7 +3,7 @@
 import { pause } from "../../waiting.js";
 import { FAILED, generated } from "./generate.js";
 import { CLOSED, unlessDown } from "./server.js";
-import { stepOf } from "./transcript.js";
+import { sortedJson, stepOf } from "./transcript.js";
 
 /** @typedef {import("./transcript.js").Message} Message */
 /** @typedef {((ended: import("./generate.js").Ended) => unknown) | undefined} OnEnd */
@@ -105,7 +105,7 @@ export class Writer {
     // `onEnd` may have stored a message that was removed meanwhile.
     for (let [seen, repairs] = [removal, 0]; repairs < REPAIRS_MAX; [seen, repairs] = [turns.removal, repairs + 1]) {
       await turns.read();
-      if (turns.removal === seen || JSON.stringify((await turns.chat()).messages) === JSON.stringify(await history())) return;
+      if (turns.removal === seen || sortedJson((await turns.chat()).messages) === sortedJson(await history())) return;
       if (await this.#store(onEnd, ended)) await mark(false);
     }
   }
