@@ -202,6 +202,11 @@ extern "C" fn proglog_enforce_retention(
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn proglog_roll(handle: i32) -> i32 {
+    status(|session| session.roll(handle))
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn proglog_retained_from(
     handle: i32,
     bytes_max: i64,

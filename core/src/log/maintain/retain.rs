@@ -104,6 +104,14 @@ impl<B: Backend> Log<B> {
         }
     }
 
+    /// Seals the active segment, unless it is empty, so that retention can remove it. Only the wasm module uses this.
+    #[doc(hidden)]
+    pub fn roll(&self) -> Result<()> {
+        self.shared.finish_queued_async();
+        self.shared.status.check_writable()?;
+        Ok(self.shared.commit.seal_for_removal(&|_| true)?)
+    }
+
     /// Returns how far [`Options::clock`] is ahead of the time that [`Log::enforce_retention`] last used, or `None` if
     /// the clock is trusted. After a large jump ahead, the clock is distrusted for an hour: see `AgeClock`.
     #[must_use]

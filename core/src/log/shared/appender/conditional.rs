@@ -119,9 +119,12 @@ impl<B: Backend> Appender<B> {
         options: AppendOptions,
         durability: Durability,
     ) -> Result<Admitted<'_, B>, BoxedError> {
+        // Unchecked records need the table only because another thread's search could miss them. A browser has no threads.
+        let skips_table =
+            cfg!(all(target_arch = "wasm32", target_os = "unknown")) && options.copied;
         let mut writer = match batch {
-            Some(_) => self.producers.lock_writer()?,
-            None => self.writer.lock()?,
+            Some(_) if !skips_table => self.producers.lock_writer()?,
+            _ => self.writer.lock()?,
         };
         // Check for a retry first, because a retry of a successful append would fail the expected-offset check.
         if let (Some(batch), Some(producers)) = (batch, writer.producers())
