@@ -162,6 +162,16 @@ impl Directory {
         self.files.erase().map_err(|e| self.failed(&e))
     }
 
+    /// Like `erase`, but only samples a large unused space to see whether that is needed.
+    ///
+    /// # Errors
+    ///
+    /// Throws if the browser fails.
+    #[wasm_bindgen(js_name = eraseLeftovers)]
+    pub fn erase_leftovers(&self) -> Result<()> {
+        self.files.erase_leftovers().map_err(|e| self.failed(&e))
+    }
+
     /// Closes all files. Close the log first.
     pub fn close(&self) {
         with_session(|session| session.storage().remove(&self.name));

@@ -51,8 +51,11 @@ const PREPARED_BYTES: u64 = 1 << 20;
 /// or written.
 pub fn data_number<H: Handle>(copies: &[H; COPIES], numbers: &[u32]) -> io::Result<u32> {
     match find_in(copies, numbers)? {
-        Found::Manifest { manifest, .. } => Ok(data_number_in(&manifest, numbers)),
-        Found::Nothing => {
+        Found::Manifest { manifest, .. } if !is_new(&manifest, numbers) => {
+            Ok(data_number_in(&manifest, numbers))
+        }
+        // An earlier worker may have written the first manifest without flushing it.
+        Found::Manifest { .. } | Found::Nothing => {
             let manifest = Manifest {
                 data: Some(0),
                 ..Manifest::default()
@@ -62,6 +65,11 @@ pub fn data_number<H: Handle>(copies: &[H; COPIES], numbers: &[u32]) -> io::Resu
             Ok(0)
         }
     }
+}
+
+/// Returns whether a directory has nothing but its first manifest, which [`data_number`] makes durable.
+fn is_new(manifest: &Manifest, numbers: &[u32]) -> bool {
+    manifest.generation == 0 && manifest.data == Some(0) && numbers.is_empty()
 }
 
 fn data_number_in(manifest: &Manifest, numbers: &[u32]) -> u32 {
@@ -113,6 +121,7 @@ impl<H: Handle> Opfs<H> {
         let Found::Manifest { copy, mut manifest } = find_in(&copies, numbers)? else {
             return Err(io::ErrorKind::NotFound.into());
         };
+        let is_durable = is_new(&manifest, numbers);
         let is_of_numbers = manifest.data.is_none();
         let data_number = data_number_in(&manifest, numbers);
         if is_of_numbers {
@@ -150,6 +159,8 @@ impl<H: Handle> Opfs<H> {
             unsynced: false,
             is_manifest_stale: false,
             failed_flushes: 0,
+            has_unflushed_bytes: true,
+            has_failed_write: false,
             // The last worker may have left some, unless the directory is new.
             has_unflushed_zeros: manifest.generation > 0,
             files: files
@@ -162,14 +173,16 @@ impl<H: Handle> Opfs<H> {
             unneeded: numbers.iter().copied().filter(is_unneeded).collect(),
             numbered,
         };
-        // Make the loaded manifest durable. Its writer may have been killed, or a failed flush may have dropped it.
-        let loaded = &state.copies[copy];
-        match write_all(loaded, &read_all(loaded, BYTES_MAX)?, 0) {
-            // The log must open on a full disk too.
-            Err(e) if is_storage_full(&e) => {}
-            written => written?,
+        if !is_durable {
+            // Make the loaded manifest durable. Its writer may have been killed, or a failed flush may have dropped it.
+            let loaded = &state.copies[copy];
+            match write_all(loaded, &read_all(loaded, BYTES_MAX)?, 0) {
+                // The log must open on a full disk too.
+                Err(e) if is_storage_full(&e) => {}
+                written => written?,
+            }
+            loaded.flush()?;
         }
-        loaded.flush()?;
         if is_of_numbers {
             state.write_manifest()?;
             state.sync()?;
@@ -286,6 +299,20 @@ impl<H: Handle> Opfs<H> {
         self.state().erase()
     }
 
+    /// Calls [`Opfs::erase`] if there is little unused space, or if a sample of it has old bytes. So the cost does not
+    /// grow with space that is already erased, but a small remainder may be found only by a later call.
+    ///
+    /// # Errors
+    ///
+    /// The browser returns an error.
+    pub fn erase_leftovers(&self) -> io::Result<()> {
+        let mut state = self.state();
+        if state.may_have_leftovers()? {
+            state.erase()?;
+        }
+        Ok(())
+    }
+
     /// Frees unused space, and closes all files. Every later call fails, because the browser rejects closed handles.
     pub fn close(&self) {
         let mut state = self.state();
@@ -365,6 +392,10 @@ impl<H: Handle> Backend for Opfs<H> {
 
     fn sync_directory(&self) -> io::Result<()> {
         let mut state = self.state();
+        // If a power cut takes these files, the next opening creates them again. The first record's sync covers them.
+        if state.is_new_log() {
+            return Ok(());
+        }
         state.sync()?;
         // Ignore errors: a later call frees the space.
         let _ = state.give_back(false);

@@ -318,6 +318,49 @@ fn a_durable_append_is_a_write_a_flush_and_an_entry() {
     assert_eq!(calls(), (writes_after + 7, flushes_after + 3));
 }
 
+#[test]
+fn the_first_record_is_durable_after_four_flushes() {
+    let browser = Browser::on(FaultBackend::new()).unwrap();
+    let log = browser.log(&without_clock()).unwrap();
+    browser.files.erase_leftovers().unwrap();
+    append(&log).unwrap();
+    // The first manifest, the store's blocks, the record, and the index's blocks.
+    assert_eq!(browser.calls.flushes.get(), 4);
+    for disk in browser.disk.power_cuts(30, 0) {
+        is_sound(disk, "first", &[(Held::new(), 1), (Held::new(), 1)]);
+    }
+}
+
+#[test]
+fn an_empty_log_keeps_its_initial_offset_in_a_power_cut() {
+    let browser = Browser::on(FaultBackend::new()).unwrap();
+    let _log = browser.log(&options().initial_offset(7_u64)).unwrap();
+    for disk in browser.disk.power_cuts(8, 0) {
+        is_sound(disk, "empty", &[(Held::new(), 7), (Held::new(), 7)]);
+    }
+}
+
+#[test]
+fn opening_erases_an_interrupted_removal_and_then_reads_little() {
+    for bytes in [10, 2 << 20] {
+        let browser = Browser::on(FaultBackend::new()).unwrap();
+        for (name, bytes) in [("removed", vec![b's'; bytes]), ("kept", vec![b'k'])] {
+            let file = browser.files.open(name, Access::Create).unwrap();
+            file.write_at(&bytes, 0).unwrap();
+        }
+        browser.files.remove("removed").unwrap();
+
+        let browser = Browser::on(browser.disk.killed()).unwrap();
+        browser.files.erase_leftovers().unwrap();
+        assert!(!browser.disk.get("0").unwrap().contains(&b's'));
+
+        let browser = Browser::on(browser.disk.killed()).unwrap();
+        browser.files.erase_leftovers().unwrap();
+        assert!(browser.calls.read_bytes.get() < 400_000);
+        assert_eq!(browser.directory(), [("kept".to_owned(), vec![b'k'])]);
+    }
+}
+
 /// Kills an idle log of twenty records. Returns the reopened browser, and the number of trailing zeros in the store.
 fn killed_at_rest() -> (Browser, usize) {
     let browser = Browser::on(FaultBackend::new()).unwrap();

@@ -1,6 +1,8 @@
 //! The state of a directory in the browser: the manifest, and the use of the data file's blocks.
 
-use std::{fmt, io, rc::Rc};
+use std::{fmt, io, ops::Range, rc::Rc};
+
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     COPIES, Extent, Handle, Manifest,
@@ -25,6 +27,9 @@ const UNUSED_BYTES_MAX: u64 = 4 << 20;
 const SMALL_BYTES_MAX: u64 = 64 << 10;
 /// Defragmentation stops after moving this many bytes, because it blocks the log. The rest is moved later.
 const MOVED_BYTES_MAX: u64 = 256 << 20;
+/// Unused space of more than this size is searched for old bytes only in [`SAMPLES`] places, a block in each.
+const SEARCHED_BYTES_MAX: u64 = 1 << 20;
+const SAMPLES: u64 = 64;
 
 pub(super) type Named = (String, Rc<Stored>);
 
@@ -43,6 +48,10 @@ pub(super) struct State<H: Handle> {
     pub(super) is_manifest_stale: bool,
     /// How many flushes of the data file have failed. Each may have dropped unsynced bytes of any file.
     pub(super) failed_flushes: u64,
+    /// Whether a power cut could change what a file reads from the data file.
+    pub(super) has_unflushed_bytes: bool,
+    /// Whether a write has failed, and so may have left bytes after the end of its file.
+    pub(super) has_failed_write: bool,
     /// Whether free blocks may read as zeros although the disk still has their old bytes.
     pub(super) has_unflushed_zeros: bool,
     pub(super) files: Vec<Named>,
@@ -74,6 +83,12 @@ impl<H: Handle> State<H> {
         let named = self.files.iter().find(|(other, _)| other == name);
         let (_, file) = named.ok_or(io::ErrorKind::NotFound)?;
         Ok(Rc::clone(file))
+    }
+
+    /// Returns whether all that has happened here is the creation of an empty log at offset 0.
+    pub(super) fn is_new_log(&self) -> bool {
+        let is_empty = |name| self.file(name).is_ok_and(|file| file.bytes.get() == 0);
+        self.generation == 2 && is_empty("0.store") && is_empty("0.index")
     }
 
     /// Returns whether `file` is listed in `files`.
@@ -135,10 +150,14 @@ impl<H: Handle> State<H> {
         mut position: u64,
     ) -> io::Result<()> {
         self.grow(file, position + bytes.len() as u64)?;
+        // The space after a file's end is durably zero already, so zeros that are written there need no flush.
+        let is_in_zeros = position >= file.bytes.get() && !self.has_failed_write;
+        self.has_unflushed_bytes |= !is_in_zeros || bytes.iter().any(|&byte| byte != 0);
         while !bytes.is_empty() {
             let (at, room) = file.find(position);
             let part = usize::try_from(room).map_or(bytes.len(), |room| room.min(bytes.len()));
-            let written = write_some(&self.data, &bytes[..part], at)?;
+            let written = write_some(&self.data, &bytes[..part], at)
+                .inspect_err(|_| self.has_failed_write = true)?;
             bytes = &bytes[written..];
             position += written as u64;
             file.bytes.set(file.bytes.get().max(position));
@@ -226,18 +245,53 @@ impl<H: Handle> State<H> {
         if self.is_erased {
             return Ok(());
         }
-        let mut start = 0;
-        for used in self.used() {
-            let end = u64::from(used.start) * BLOCK_BYTES;
-            self.clear(start, end.saturating_sub(start))?;
-            start = u64::from(used.end()) * BLOCK_BYTES;
-        }
-        self.clear(start, self.data.len()?.saturating_sub(start))?;
-        for (_, file) in self.files.clone() {
-            self.clear_last_block(&file)?;
+        for range in self.unused()? {
+            self.clear(range.start, range.end - range.start)?;
         }
         self.is_erased = true;
         Ok(())
+    }
+
+    /// Returns the parts of the data file that belong to no file: free blocks, and the rest of each file's last block.
+    fn unused(&self) -> io::Result<Vec<Range<u64>>> {
+        let mut ranges = Vec::new();
+        let mut start = 0;
+        for used in self.used() {
+            ranges.push(start..start.max(u64::from(used.start) * BLOCK_BYTES));
+            start = u64::from(used.end()) * BLOCK_BYTES;
+        }
+        ranges.push(start..start.max(self.data.len()?));
+        for (_, file) in &self.files {
+            let (end, _) = file.find(file.saved_bytes.get());
+            ranges.push(end..end.next_multiple_of(BLOCK_BYTES));
+        }
+        Ok(ranges)
+    }
+
+    /// Returns whether the unused space is worth erasing: it is small, or a sample of it has old bytes.
+    pub(super) fn may_have_leftovers(&self) -> io::Result<bool> {
+        let unused = self.unused()?;
+        let bytes: u64 = unused.iter().map(|range| range.end - range.start).sum();
+        if bytes <= SEARCHED_BYTES_MAX {
+            return Ok(!self.is_new_log() || bytes > 0);
+        }
+        let step = bytes / SAMPLES;
+        // Look in other places after each change of the manifest.
+        let mut skipped = xxh3_64(&self.generation.to_be_bytes()) % step;
+        let mut buffer = vec![0; CHUNK_BYTES];
+        for range in unused {
+            let mut at = range.start + skipped;
+            while at < range.end {
+                let part = usize::try_from(BLOCK_BYTES.min(range.end - at)).unwrap_or_default();
+                let part = read(&self.data, &mut buffer[..part], at)?;
+                if buffer[..part].iter().any(|&byte| byte != 0) {
+                    return Ok(true);
+                }
+                at += step;
+            }
+            skipped = at - range.end;
+        }
+        Ok(false)
     }
 
     /// Clears the rest of a file's last block, which has old bytes if the file was shortened.
@@ -288,6 +342,7 @@ impl<H: Handle> State<H> {
             .flush()
             .inspect_err(|_| self.failed_flushes += 1)?;
         self.has_unflushed_zeros = false;
+        self.has_unflushed_bytes = false;
         Ok(())
     }
 
@@ -297,7 +352,10 @@ impl<H: Handle> State<H> {
         if self.failed_flushes != failed_flushes {
             return Err(io::Error::other("an earlier flush has failed"));
         }
-        self.flush_data()
+        if self.has_unflushed_bytes || self.has_unflushed_zeros {
+            self.flush_data()?;
+        }
+        Ok(())
     }
 
     /// Writes the manifest to a copy that is neither the durable nor the latest one. Those two stay whole if a kill or

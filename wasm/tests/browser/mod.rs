@@ -16,6 +16,7 @@ pub(crate) struct FaultHandle {
 /// Call counters and fault settings, shared by all handles.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Calls {
+    pub(crate) read_bytes: Rc<Cell<usize>>,
     pub(crate) writes: Rc<Cell<u64>>,
     pub(crate) flushes: Rc<Cell<u64>>,
     /// The maximum number of bytes per read or write call.
@@ -49,6 +50,9 @@ impl Handle for FaultHandle {
             return Ok(0);
         }
         let part = self.calls.part(buffer.len());
+        self.calls
+            .read_bytes
+            .set(self.calls.read_bytes.get() + part);
         self.file.read_at(&mut buffer[..part], position)
     }
 
