@@ -14,6 +14,8 @@ import { decodeFrames, encodeBatch } from "../frame.js";
  * @property {number} promise
  * @property {bigint} expected
  * @property {Producer | undefined} producer
+ * @property {bigint | undefined} [lastSequence] the sequence of the last record; tabs of earlier versions omit it
+ * @property {boolean} [isNumberedByTab] whether the producer is the tab's own, which repeats a sequence only in a retry
  * @property {bigint} [sentAt]
  * @property {string} [sender]
  */

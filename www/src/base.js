@@ -291,6 +291,8 @@ export class LogBase {
     /** How many of `ends` were applied to `next`, once the subscription has begun. @type {number | undefined} */
     let seen;
     let isStale = false;
+    // Without `from`, the subscription begins at the lowest offset, even if the cached one is outdated.
+    let isAtLowest = (from ?? undefined) === undefined;
     while (!signal?.aborted) {
       const { offsets, records, revision } = await this.#queue.read(async (call) => {
         if (seen === undefined) {
@@ -301,14 +303,17 @@ export class LogBase {
         // Rewind after a truncation, because new records reuse offsets that this subscription may have passed.
         for (const end of ends.slice(seen ?? ends.length)) if (next > end) next = end;
         seen = ends.length;
+        const isTrimmed = () => isAtLowest && next < this.lowestOffset;
+        if (isTrimmed()) next = this.lowestOffset;
         // Take the offsets before reading, so that an append during the read counts as a change.
         const { offsets } = this.#calls;
-        const records = next === offsets.nextOffset ? [] : await readAhead(call, next, isStale, () => ends.length !== seen);
+        const records = next === offsets.nextOffset ? [] : await readAhead(call, next, isStale, () => ends.length !== seen || isTrimmed());
         return { offsets, records, revision: this.#calls.revision };
       });
       if (!records) continue;
       for (const record of records) {
         if (signal?.aborted) return;
+        isAtLowest = false;
         yield record;
         next = record.offset + 1n;
         isStale = revision !== this.#calls.revision;
@@ -424,6 +429,8 @@ export class LogBase {
 
   /**
    * Removes the oldest segments while the log is larger than `bytesMax`, or while they are older than `ageMaxMs`.
+   * Call it regularly: it also ends the active segment early, so that a later call can remove it. If such a segment has
+   * more than a quarter of `bytesMax`, it stays until newer records fill the limit.
    *
    * @param {Retention} retention
    * @returns {Promise<void>}
@@ -544,7 +551,8 @@ export class LogBase {
     const first = whole[0]?.producer;
     // Copy the id, because the caller may change its bytes while the append waits.
     const producer = first && { id: copied(first.id), sequence: first.sequence };
-    const offset = await this.#queue.append({ entries, promise, expected: expectedNextOffset ?? -1n, producer });
+    const sequences = producer && { lastSequence: whole.at(-1)?.producer?.sequence, isNumberedByTab: isShared };
+    const offset = await this.#queue.append({ entries, promise, expected: expectedNextOffset ?? -1n, producer, ...sequences });
     // Keep the largest buffer for the next batch.
     const { buffer } = entries;
     if (buffer.byteLength > (this.#spare?.byteLength ?? SPARE_BYTES_MIN) && buffer.byteLength <= SPARE_BYTES_MAX) this.#spare = buffer;

@@ -137,6 +137,10 @@ export class ExportedLog {
     this.#number("enforce_retention", toInteger(bytesMax), toInteger(ageMaxMs), toInteger(nowMs));
   }
 
+  roll() {
+    this.#number("roll");
+  }
+
   sync() {
     this.#number("sync");
   }

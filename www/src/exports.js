@@ -31,6 +31,7 @@ import { ProglogError } from "./error.js";
  * @property {(handle: number) => number} reset
  * @property {(handle: number, memoryBytesMax: bigint, tombstonesKeptMs: bigint, nowMs: bigint) => bigint} compact
  * @property {(handle: number, bytesMax: bigint, ageMaxMs: bigint, nowMs: bigint) => number} enforce_retention
+ * @property {(handle: number) => number} roll
  * @property {(handle: number) => number} sync
  * @property {(handle: number) => number} close
  * @property {(handle: number) => bigint} lowest_offset

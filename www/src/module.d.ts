@@ -13,6 +13,7 @@ export class Directory {
   importFile(name: string, bytes: Uint8Array, position: number): void;
   finishImport(): void;
   erase(): void;
+  eraseLeftovers(): void;
   close(): void;
   free(): void;
 }

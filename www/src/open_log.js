@@ -3,6 +3,7 @@
 import { Appended } from "./appended.js";
 import { ProglogError, sendError } from "./error.js";
 import { reported } from "./report.js";
+import { bytesToKeep, rollEarly } from "./retention.js";
 import { wholeBatches } from "./shipment.js";
 import { Sources } from "./sources.js";
 import { newBlob } from "./support.js";
@@ -14,14 +15,18 @@ import * as tar from "./tar.js";
 /**
  * The arguments of opening a log.
  *
- * @typedef {{ name: string, options: { durability?: string }, tar?: Blob | undefined }} OpenCall
+ * @typedef {object} OpenCall
+ * @property {string} name
+ * @property {{ durability?: string } & import("./retention.js").Limits} options
+ * @property {Blob | undefined} [tar]
+ * @property {import("./sequences.js").Sequences} [sequences] what a leader remembers from one opening to the next
  */
 
 /**
  * A log's files: `Files` of files.js in a browser, `DiskFiles` of node/files.js in Node.js.
  *
  * @typedef {object} LogFiles
- * @property {Pick<import("./module.js").Directory, "names" | "fileBytes" | "readFile" | "importFile" | "finishImport" | "erase">} directory
+ * @property {Pick<import("./module.js").Directory, "names" | "fileBytes" | "readFile" | "importFile" | "finishImport" | "erase" | "eraseLeftovers">} directory
  * @property {() => Promise<string>} room
  * @property {() => Promise<void>} close
  */
@@ -29,6 +34,8 @@ import * as tar from "./tar.js";
 /** The wasm module's durability codes. */
 const SYNCED = 1;
 const BUFFERED = 3;
+/** Added to such a code, makes the module skip its check of the producer. */
+const UNCHECKED = 4;
 
 const OFFSET_MAX = 2n ** 64n - 1n;
 /** How many bytes of a file are exported or imported at a time. */
@@ -43,6 +50,8 @@ export class OpenLog {
   #name;
   #sources;
   #synced;
+  #options;
+  #sequences;
   /** Changes whenever records may have been removed. Random, so that it also differs between leaders. */
   #revision = Math.random();
 
@@ -55,7 +64,7 @@ export class OpenLog {
    * @param {() => ExportedLog} open
    * @returns {Promise<OpenLog>}
    */
-  static async open({ name, options, tar }, files, sourceFiles, open) {
+  static async open({ name, options, tar, sequences }, files, sourceFiles, open) {
     try {
       if (tar) {
         await importTar(files, name, tar);
@@ -65,8 +74,8 @@ export class OpenLog {
       const log = open();
       await sources.settle(log);
       // Erase bytes left by an interrupted removal, or by earlier package versions, which did not erase.
-      tryErase(files);
-      return new OpenLog(name, files, open, log, sources, options);
+      tryErase(() => files.directory.eraseLeftovers());
+      return new OpenLog(name, files, open, log, sources, options, sequences);
     } catch (error) {
       await files.close();
       throw error;
@@ -79,9 +88,13 @@ export class OpenLog {
    * @param {() => ExportedLog} open
    * @param {ExportedLog} log
    * @param {Sources} sources
-   * @param {{ durability?: string }} options
+   * @param {OpenCall["options"]} options
+   * @param {OpenCall["sequences"]} sequences
    */
-  constructor(name, files, open, log, sources, { durability = "synced" }) {
+  constructor(name, files, open, log, sources, options, sequences) {
+    const { durability = "synced" } = options;
+    this.#options = options;
+    this.#sequences = sequences;
     this.#name = name;
     this.#files = files;
     this.#open = open;
@@ -112,13 +125,13 @@ export class OpenLog {
     for (const call of calls) {
       const promise = isSynced(call) ? (synced.length === 1 ? SYNCED : BUFFERED) : call.promise;
       try {
-        const { entries, expected, producer, sentAt, sender } = call;
+        const { entries, producer, sentAt, sender } = call;
         // Without a producer, only the content tells whether an earlier leader appended the records.
         const isUnknown = sentAt !== undefined && !producer;
         const from = searched.get(sender) ?? sentAt ?? 0n;
         // Skip the search if the log ends at or before `from`: the records were never stored, or lost before a sync.
         const found = isUnknown && from < this.#log.nextOffset ? appended.findBatch(entries, from) : undefined;
-        const offset = found?.offset ?? this.#log.appendEntries(entries, promise, expected);
+        const offset = found?.offset ?? this.#appendBatch(call, promise);
         if (found && isSynced(call)) this.#log.sync();
         if (isUnknown) searched.set(sender, found?.next ?? this.#log.nextOffset);
         results.push({ offset });
@@ -138,6 +151,25 @@ export class OpenLog {
       }
     }
     return results;
+  }
+
+  /**
+   * @param {AppendCall} call
+   * @param {number} promise
+   */
+  #appendBatch(call, promise) {
+    const { entries, expected, producer } = call;
+    const sequences = this.#sequences;
+    if (!producer || !sequences) return this.#log.appendEntries(entries, promise, expected);
+    try {
+      const { nextOffset } = this.#log;
+      const offset = this.#log.appendEntries(entries, sequences.isNew(call) ? promise + UNCHECKED : promise, expected);
+      if (offset >= nextOffset) sequences.noteAppended(call);
+      return offset;
+    } catch (error) {
+      sequences.noteFailed(call);
+      throw error;
+    }
   }
 
   /** Returns the revision. A caller also uses it to get the current offsets, which come with every answer. */
@@ -174,7 +206,7 @@ export class OpenLog {
 
   /** @param {bigint} offset */
   truncateBefore(offset) {
-    return this.#remove(() => this.#log.truncateBefore(offset));
+    return this.#trim(() => this.#log.truncateBefore(offset));
   }
 
   /** @param {bigint} offset */
@@ -209,9 +241,15 @@ export class OpenLog {
     return reported(await this.#remove(() => this.#log.compact(options)));
   }
 
-  /** @param {object} options */
-  enforceRetention(options) {
-    return this.#remove(() => this.#log.enforceRetention(options));
+  /** @param {import("./base.js").Retention} retention */
+  enforceRetention(retention) {
+    const { bytesMax = 0 } = retention;
+    return this.#trim(() => {
+      // The module's call also rejects an invalid limit.
+      if (!Number.isSafeInteger(bytesMax) || bytesMax <= 0) return this.#log.enforceRetention(retention);
+      this.#log.enforceRetention({ ...retention, bytesMax: bytesToKeep(this.#log, this.#options, bytesMax) });
+      rollEarly(this.#log, this.#options, bytesMax);
+    });
   }
 
   recoveryReport() {
@@ -360,15 +398,22 @@ export class OpenLog {
     return result;
   }
 
+  /** @param {() => void} call a call that may remove the oldest segments */
+  #trim(call) {
+    const { lowestOffset } = this.#log;
+    return this.#remove(call, () => this.#log.lowestOffset > lowestOffset);
+  }
+
   /**
    * @template T
    * @param {() => T} call a call that may remove records
+   * @param {() => boolean} [hasRemoved] avoids a needless erasure, which reads all free space
    */
-  #remove(call) {
+  #remove(call, hasRemoved = () => true) {
     this.#revision = Math.random();
     return this.#change(() => {
       const result = call();
-      tryErase(this.#files);
+      if (hasRemoved()) tryErase(() => this.#files.directory.erase());
       return result;
     });
   }
@@ -401,10 +446,10 @@ export class OpenLog {
   }
 }
 
-/** Overwrites the bytes of removed records. @param {LogFiles} files */
-function tryErase(files) {
+/** Overwrites the bytes of removed records. @param {() => void} erase */
+function tryErase(erase) {
   try {
-    files.directory.erase();
+    erase();
   } catch {
     // Ignore errors: only a redaction guarantees erasure. The next removal or opening tries again.
   }

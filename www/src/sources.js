@@ -178,6 +178,7 @@ export class Sources {
  */
 async function read(files, name) {
   const text = await files.read(name);
+  if (!text) return undefined;
   const json = text.slice(DIGEST_DIGITS);
   if ((await digest(json)) !== text.slice(0, DIGEST_DIGITS)) return undefined;
   const { generation, sources, receipts = [], cutBelow } = JSON.parse(json);

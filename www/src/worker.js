@@ -9,6 +9,7 @@ import { openFile } from "./open_file.js";
 import { OpenLog } from "./open_log.js";
 import { RestingLog } from "./resting_log.js";
 import { scope } from "./scope.js";
+import { Sequences } from "./sequences.js";
 
 /** How long a deletion waits for the log's lock. A tab that was just closed may hold it for a moment. */
 const DELETED_WITHIN_MS = 1000;
@@ -17,6 +18,7 @@ serve({
   remove: deleteLog,
   async open(call, module, enter) {
     const { name, options } = call;
+    const sequences = new Sequences();
     /** @param {boolean} isFirst */
     const open = async (isFirst) => {
       const leave = await enter();
@@ -24,7 +26,7 @@ serve({
         if (!isFirst) await checkFiles(name);
         const files = await Files.open(module.then(() => Directory), name);
         const [exports, tar] = [await module, isFirst ? call.tar : undefined];
-        return { log: await OpenLog.open({ ...call, tar }, files, sourceFilesIn(files.handle), () => new ExportedLog(exports, name, options)), leave };
+        return { log: await OpenLog.open({ ...call, tar, sequences }, files, sourceFilesIn(files.handle), () => new ExportedLog(exports, name, options)), leave };
       } catch (error) {
         leave();
         throw error;

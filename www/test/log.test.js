@@ -103,6 +103,42 @@ test("compaction removes obsolete records, and retention old ones", async () => 
   await log.close();
 });
 
+/** @param {Log} log */
+const recordsIn = (log) => Number(log.nextOffset - log.lowestOffset);
+const TEN_KB = { value: "x".repeat(9950), timestampMs: 0 };
+
+test("regular retention keeps a log near a limit below the size of a segment", async () => {
+  const log = await Log.open(join(scratch.path, "regular"));
+  for (let n = 1; n <= 12; n++) {
+    await log.appendBatch([TEN_KB]);
+    await log.enforceRetention({ bytesMax: 55_000 });
+    assert.equal(recordsIn(log), Math.min(n, 5));
+  }
+  await log.close();
+});
+
+test("an oversized segment that retention has rolled stays until newer records fill the limit", async () => {
+  const kept = [];
+  for (const records of [40, 0, 1, 4, 1]) {
+    const log = await Log.open(join(scratch.path, "oversized"));
+    await log.appendBatch(Array(records).fill(TEN_KB));
+    await log.enforceRetention({ bytesMax: 55_000 });
+    kept.push(recordsIn(log));
+    await log.close();
+  }
+  assert.deepEqual(kept, [40, 40, 41, 45, 5]);
+});
+
+test("retention does not spare a segment that was full", async () => {
+  for (const [name, limit] of Object.entries({ segmentBytesMax: 45_000, indexBytesMax: 4 * 12 })) {
+    const log = await Log.open(join(scratch.path, name), { [name]: limit });
+    for (let n = 0; n < 2; n++) await log.appendBatch(Array(3).fill(TEN_KB));
+    await log.enforceRetention({ bytesMax: 55_000 });
+    assert.equal(recordsIn(log), 3, name);
+    await log.close();
+  }
+});
+
 test("a conflict has the offsets and sequences that a caller needs to continue", async () => {
   const log = await Log.open(join(scratch.path, "conflicts"));
   await log.append("x", { producer: { id: "outbox", sequence: 2n ** 64n - 1n } });

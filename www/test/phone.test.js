@@ -101,6 +101,33 @@ test("a hidden tab holds no files between its tasks, and still appends, sends an
   await becomes(() => fileUsers(page), 0);
 });
 
+test("an append in a hidden tab rereads neither the log nor its removed segments, and is stored once", async () => {
+  const page = await site.newPage();
+  await page.evaluate(async () => {
+    const leader = await proglog.Log.open("large", { workerUrl: "/test/reading_worker.js", segmentBytesMax: 4e6 });
+    for (let n = 0; n < 3; n++) await leader.appendBatch(Array(300).fill("x".repeat(10_000)));
+    await leader.truncateBefore(300n);
+    const numbered = (/** @type {bigint[]} */ ...sequences) => leader.appendBatch(sequences.map((sequence) => ({ value: "", producer: { id: "p", sequence } })));
+    await numbered(1n);
+    const channel = new BroadcastChannel("bytes read");
+    const takeBytes = () => new Promise((resolve) => {
+      channel.onmessage = ({ data }) => resolve(data);
+      channel.postMessage(0);
+    });
+    Object.assign(globalThis, { leader, numbered, takeBytes });
+  });
+  await (await site.newEmptyPage()).bringToFront();
+  // The follower goes last, because it takes over from a leader that is slow to answer.
+  for (const call of ["numbered(2n, 3n)", "(await proglog.Log.open('large')).append('a')"]) {
+    await becomes(() => fileUsers(page), 0);
+    const bytes = await run(page, `(await takeBytes(), await ${call}, takeBytes())`);
+    assert.ok(bytes < 2.5e6, `${call} read ${bytes} bytes`);
+  }
+  await becomes(() => fileUsers(page), 0);
+  assert.deepEqual(await run(page, "numbered(2n, 3n)"), [901n, 902n]);
+  assert.equal(await run(page, "numbered(3n, 4n).catch(({ kind }) => kind)"), "SequenceConflict");
+});
+
 test("a hidden tab leaves a long download until it is shown", async () => {
   for (let n = 0; n < 12; n++) await fetch(urlOf(`later/${n}`), { method: "PUT", body: "text" });
   const page = await newTab();

@@ -70,6 +70,14 @@ test("a scan continues if a removal overtakes its read", async (t) => {
   await assert.rejects(log.scan({ from: 0n }).next(), { kind: "OffsetOutOfRange" });
 });
 
+for (const how of /** @type {const} */ (["scan", "subscribe"])) {
+  test(`without a start, ${how} begins after a removal that it has not heard of`, async (t) => {
+    const log = await openOvertaken(t, (it) => it.truncateBefore(4n));
+    await log.readBatch(0n);
+    assert.equal((await log[how]().next()).value?.offset, 4n);
+  });
+}
+
 test("a subscription rewinds if a cut overtakes its read", async (t) => {
   const log = await openOvertaken(t, (it) => it.truncateAfter(1n));
   const subscription = log.subscribe({ from: 3n });

@@ -106,6 +106,7 @@ export class DiskFiles {
       finishImport: () => this.#finishImport(),
       // Nothing to erase: unlike in a browser, removed files leave no bytes in a shared data file.
       erase: () => {},
+      eraseLeftovers: () => {},
     };
   }
 
