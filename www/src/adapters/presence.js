@@ -79,9 +79,10 @@ export class Presence {
     const replica = await Replica.open(this.#url, { ...access, type: TYPE, create: RETENTION });
     let last = -1n;
     replica.subscribe(({ reset, confirmed }) => {
+      const newest = confirmed.at(-1)?.offset ?? -1n;
       // A stream that was truncated or replaced uses its offsets again.
-      if (reset && (confirmed.at(-1)?.offset ?? -1n) < last) {
-        last = -1n;
+      if (reset && newest < last) {
+        last = newest;
         if (this.#isLive) this.#announce(ARRIVED);
         return;
       }
