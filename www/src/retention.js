@@ -28,6 +28,7 @@ const OVERSIZED_PART = 1 / 4;
  * @param {number} bytesMax
  */
 export function bytesToKeep(log, limits, bytesMax) {
+  if (hasSmallSegments(limits, bytesMax)) return bytesMax;
   let bytes = 0;
   for (const segment of segmentsOf(log).reverse()) {
     const isNewest = bytes === 0;
@@ -47,6 +48,7 @@ export function bytesToKeep(log, limits, bytesMax) {
  * @param {number} bytesMax
  */
 export function rollEarly(log, limits, bytesMax) {
+  if (hasSmallSegments(limits, bytesMax)) return;
   const bytes = segmentsOf(log).at(-1)?.storeBytes ?? 0;
   const isFull = bytes > (limits.segmentBytesMax || SEGMENT_BYTES_MAX);
   if (isFull || bytes < Math.max(bytesMax * ROLLED_PART, ROLLED_BYTES_MIN)) return;
@@ -56,6 +58,16 @@ export function rollEarly(log, limits, bytesMax) {
     // Retention is the way to free space, so it must succeed on a full disk.
     if (!(error instanceof ProglogError && error.kind === "StorageFull")) throw error;
   }
+}
+
+/**
+ * Returns whether the log's own segments suit the size limit. There may be many of them, and listing them opens each.
+ *
+ * @param {Limits} limits
+ * @param {number} bytesMax
+ */
+function hasSmallSegments({ segmentBytesMax }, bytesMax) {
+  return (segmentBytesMax || SEGMENT_BYTES_MAX) <= bytesMax * ROLLED_PART;
 }
 
 /**
