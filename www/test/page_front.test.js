@@ -24,6 +24,7 @@ test("the first screen appends and reads in both hosts, and shows the bytes", as
   await page.getByLabel("Value to append").fill("<b>é");
   await page.keyboard.press("Enter");
   await bothShow('append("<b>é") → offset 1', 'read(1) → "<b>é"');
+  await page.getByText("2 records in 1 segment").waitFor();
 
   await page.getByLabel("Offset to read").fill("2");
   await button("Read from both").click();

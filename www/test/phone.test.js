@@ -104,7 +104,8 @@ test("a hidden tab holds no files between its tasks, and still appends, sends an
 test("an append in a hidden tab rereads neither the log nor its removed segments, and is stored once", async () => {
   const page = await site.newPage();
   await page.evaluate(async () => {
-    const leader = await proglog.Log.open("large", { workerUrl: "/test/reading_worker.js", segmentBytesMax: 4e6 });
+    const { Log } = /** @type {any} */ (globalThis).proglog;
+    const leader = await Log.open("large", { workerUrl: "/test/reading_worker.js", segmentBytesMax: 4e6 });
     for (let n = 0; n < 3; n++) await leader.appendBatch(Array(300).fill("x".repeat(10_000)));
     await leader.truncateBefore(300n);
     const numbered = (/** @type {bigint[]} */ ...sequences) => leader.appendBatch(sequences.map((sequence) => ({ value: "", producer: { id: "p", sequence } })));

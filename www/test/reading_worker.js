@@ -2,12 +2,12 @@
 
 import "../src/worker.js";
 
-const { prototype } = FileSystemSyncAccessHandle;
+const { prototype } = /** @type {any} */ (globalThis).FileSystemSyncAccessHandle;
 const { read } = prototype;
 let bytes = 0;
 
-prototype.read = function (buffer, options) {
-  const count = read.call(this, buffer, options);
+prototype.read = function (/** @type {unknown[]} */ ...args) {
+  const count = read.apply(this, args);
   bytes += count;
   return count;
 };
