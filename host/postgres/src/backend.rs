@@ -203,9 +203,10 @@ impl HomeBackend for PostgresHome {
         // The view also answers a role that may read only the tables.
         const SQL: &str = "
             SELECT coalesce(greatest(max(last_value), (SELECT max(life) FROM proglog.removals WHERE life <= $1)), 0) AS life
-            FROM pg_sequences WHERE schemaname = 'proglog' AND sequencename IN ('last_life', 'unnoted_life')";
+            FROM pg_sequences WHERE schemaname = $2 AND sequencename IN ('last_life', 'unnoted_life')";
+        let schema = &self.database.pool.options.schema;
         Ok(Life(
-            self.database.read(SQL, &[&LIFE_MAX.0])?[0].get("life")?,
+            self.database.read(SQL, &[&LIFE_MAX.0, schema])?[0].get("life")?,
         ))
     }
 

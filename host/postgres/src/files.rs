@@ -26,6 +26,12 @@ pub(crate) fn write(
 ) -> Result<bool> {
     const SQL: &str = "
         SELECT proglog.is_heard($14) FROM proglog.write_file($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)";
+    const REPLACE_CONFIG: &str = "
+        SELECT proglog.is_heard($14), (SELECT log FROM proglog.streams WHERE log = id AND expires <> $13) AS outdated
+        FROM proglog.write_file($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13) id";
+    const SET_EXPIRES: &str = "
+        UPDATE proglog.streams SET expires = $2
+        WHERE log = $1 AND $3 = (SELECT content FROM proglog.files WHERE log = $1 AND name = 'stream.json')";
     let (place, database) = (&home.place, &home.database);
     let (id, version) = match condition {
         Condition::Lease(id) => (Some(id), None),
@@ -35,8 +41,9 @@ pub(crate) fn write(
         .filter(|_| file == CONFIG_FILE && place.is_stream())
         .map(Keys::of);
     let keys = keys.as_ref();
+    let replacing = keys.filter(|_| version.is_some());
     let written = database.pool.commit(
-        SQL,
+        replacing.map_or(SQL, |_| REPLACE_CONFIG),
         &[
             &&*place.server,
             &&*place.name,
@@ -54,5 +61,13 @@ pub(crate) fn write(
         ],
     );
     home.announce_commit(&written);
-    Ok(!written?.is_empty())
+    let written = written?.pop();
+    // `write_file` sets `expires` only for a new stream, and changing that would need a new schema version.
+    if let (Some(keys), Some(row)) = (replacing, &written)
+        && let Some(log) = row.get::<Option<u64>>("outdated")?
+    {
+        // Ignore errors: the file is stored, and its next change tries again.
+        let _ = database.query(SET_EXPIRES, &[&log, &keys.expires, &content]);
+    }
+    Ok(written.is_some())
 }

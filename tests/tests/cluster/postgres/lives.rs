@@ -10,7 +10,7 @@ use super::{
     Postgres,
     rewrites::{fork, two_servers},
 };
-use crate::store::{Store, serve};
+use crate::store::{Store, serve, serve_directory};
 
 /// Puts the lives days ahead of the clock, as a long burst of creations does.
 const RUN_AHEAD: &str = "SELECT proglog.issue_life(proglog.check_epoch(NULL, true), proglog.life_by_clock() + 100000000)";
@@ -76,4 +76,16 @@ fn a_life_exceeds_those_that_were_copied_and_leaps_over_those_that_were_lost() {
         create(&server, "lost")
     });
     assert!(BTreeSet::from(lives).len() > 1);
+}
+
+#[test]
+fn a_copy_from_another_schema_continues_after_the_last_life() {
+    let (postgres, copy) = (Postgres::shared(), tempfile::tempdir().unwrap());
+    create(&serve(&postgres, "--dir shop --postgres-schema other"), "s");
+    postgres.sql("SELECT setval('other.last_life', 800000000000)");
+    let mut mirror = postgres.proglog("mirror --from shop --postgres-schema other");
+    mirror.arg(copy.path());
+    let output = mirror.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert!(create(&serve_directory(copy.path()), "new") > 800_000_000_000);
 }

@@ -196,3 +196,24 @@ fn a_stream_that_was_deleted_before_a_move_is_not_lost() {
     assert!(mirrored.status.success(), "{mirrored:?}");
     assert!(!is_lost(&serve(&postgres, "--dir shop"), "s", &cursor));
 }
+
+#[test]
+fn a_removal_is_reported_by_the_latest_expiry_setting() {
+    let postgres = Postgres::shared();
+    let server = serve(&postgres, "--dir shop");
+    let is_called_deleted = |name: &str| {
+        let request = json!({"streams": {name: "-1"}}).to_string();
+        server
+            .ok("POST /v1/follow", &request)
+            .contains(r#""removal":"deleted""#)
+    };
+    server.ok("PUT /v1/stream/brief", "1");
+    server.ok("PATCH /v1/settings/brief", r#"{"ttl_seconds":9000}"#);
+    assert_eq!(postgres.sql("SELECT expires FROM proglog.streams"), "t");
+
+    let ttl = [("stream-ttl", "9000")];
+    assert_eq!(server.ask("PUT /v1/stream/kept", &ttl, "1").0, 201);
+    server.ok("PATCH /v1/settings/kept", r#"{"ttl_seconds":null}"#);
+    server.ok("DELETE /v1/stream/kept", "");
+    assert!(is_called_deleted("kept"));
+}
