@@ -72,7 +72,14 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
         b"M" => word.to_vec(),
         _ => word.to_ascii_lowercase(),
     });
-    humantime::parse_duration(&String::from_utf8(lower.collect()).ok()?).ok()
+    let lower = Vec::from_iter(lower);
+    let parse = |text: &[u8]| humantime::parse_duration(str::from_utf8(text).ok()?).ok();
+    // Check the sum first, because humantime panics if a carry of nanoseconds overflows the seconds.
+    let terms = lower.chunk_by(|a, b| !a.is_ascii_alphabetic() || b.is_ascii_alphabetic());
+    terms
+        .filter_map(parse)
+        .try_fold(Duration::ZERO, Duration::checked_add)?;
+    parse(&lower)
 }
 
 /// Converts `time` to milliseconds since 1970. Returns 0 for times before 1970.
@@ -168,6 +175,7 @@ mod tests {
             ("20201301120000", "too large"),
             ("157788000000000", "too large"),
             ("", "give a"),
+            ("18446744073709551615s 1000000000ns", "give a"),
             ("2020-02-30", "give a"),
             ("2020-01-01T12:00:00+1", "give a"),
             ("2020-01-01T12:00:00:00", "give a"),
