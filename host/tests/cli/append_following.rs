@@ -1015,3 +1015,20 @@ fn more_compressed_files_are_resumed_than_may_stay_open() {
     assert!(output.status.success(), "{output:?}");
     assert_eq!(files.lines(), "a b c");
 }
+
+#[test]
+fn the_unfinished_line_of_a_compressed_file_without_a_successor_is_appended_once() {
+    let files = Files::new();
+    let resume = || files.resume_with(&files.path("*.log"), &[]);
+    add(&files.path("other.log"), "");
+    add(&files.file, "1\n2");
+    resume();
+    tick();
+    fs::write(files.path("app.log.gz"), gzip(b"1\n2")).unwrap();
+    fs::remove_file(&files.file).unwrap();
+    resume();
+    assert_eq!(files.lines(), "1 2");
+    add(&files.file, "3\n");
+    resume();
+    assert_eq!(files.lines(), "1 2 3");
+}

@@ -223,6 +223,13 @@ impl FollowedFile {
             // Close the deleted part, so that the file system can free its space.
             (self.part, self.is_drained) = (None, true);
         }
+        // A compressed part cannot grow, and there may never be a next file, so append its unfinished last line now.
+        if let (None, Some(true), Some(part)) = (current, rest, &self.part)
+            && part.is_decompressed
+            && let Read::Batch(batch) = self.read(part, self.mark, true, current, context)?
+        {
+            return Ok(Step::Batch(batch));
+        }
         if let Some(current) =
             current.filter(|it| self.mark.position == 0 && !is_found && !self.mark.is_of(it))
         {
