@@ -58,7 +58,7 @@ Examples:
   generate | proglog append ./log --acks              # prints 41 once records up to 41 are safe")]
 pub(crate) struct Append {
     /// Log directory or the URL of a log, created if missing; a stream in PostgreSQL or on NATS
-    /// needs `proglog create` first
+    /// must be created first
     #[arg(value_hint = ValueHint::DirPath)]
     pub(super) dir: PathBuf,
     /// Files to append, one after the other, or - for standard input (the default)

@@ -37,7 +37,7 @@ Examples:
   echo '{\"offset\":7,\"value\":\"aGVsbG8=\"}' | proglog import ./from-seven")]
 pub(crate) struct Import {
     /// Log directory or the URL of a log, created if missing; a stream in PostgreSQL or on NATS
-    /// needs `proglog create` first, as does any content type but application/octet-stream
+    /// must be created first. Any content type but application/octet-stream needs `proglog create`
     #[arg(value_hint = clap::ValueHint::DirPath)]
     pub(super) dir: PathBuf,
     /// File to import, or - for standard input (the default)
