@@ -597,6 +597,23 @@ describe("a request without a response", () => {
     assert.equal(hung[0]?.signal?.aborted, false);
   });
 
+  test("is followed by the next question if it has arrived", async (t) => {
+    const backend = new Backend("proglog", new Echo().generate);
+    let isFollowingTurns = false;
+    const hear = deafen(t);
+    const { tab, hung } = await hanging("POST", backend);
+    void tab.sendMessage({ text: "a" });
+    await until(() => hung[0]);
+    await (await backend.fetch("", hung[0])).text();
+    hear();
+    intercept(t, (url, { body }) => void (isFollowingTurns ||= url.endsWith("follow") && `${body}`.includes("/chat")));
+    await until(() => isFollowingTurns);
+    skipTimer(t, 10_000);
+    await tab.stop();
+    await tab.sendMessage({ text: "b" });
+    await show([tab], "ready", "a", "A!", "b", "B!");
+  });
+
   test("fails if it is a stop, and lets the next question through", async (t) => {
     const { tab } = await hanging("DELETE", new Backend("proglog", new Echo().generate));
     skipTimer(t, 35_000);

@@ -80,9 +80,9 @@ export class Follower {
     return this.#grant?.timeoutSeconds;
   }
 
-  /** @param {string} turn */
+  /** A chat that was loaded after a turn's end has that turn only as its version. @param {string} turn */
   hasTurn(turn) {
-    return Boolean(this.#chat?.turns.has(turn));
+    return this.#chat?.version === turn || Boolean(this.#chat?.turns.has(turn));
   }
 
   get lastQuestion() {
@@ -131,8 +131,8 @@ export class Follower {
     // Leave a failed edit in its place, so that the user can repeat it.
     if (!this.#isChanged && this.#unsent.length > 0) return;
 
-    // A question can have arrived although its response was lost.
-    const hasArrived = this.#unsent.some((it) => isSame(it, chat.message(it.id)));
+    // A question can have arrived although its response was lost. The page's error is that of the last one.
+    const hasArrived = this.#unsent.slice(-1).some((it) => isSame(it, chat.message(it.id)));
     if (this.version && chat.version && this.version !== chat.version) activity.failed.keep([]);
     this.#update((shown) => {
       const byId = new Map(shown.map((it) => [it.id, it]));
