@@ -166,7 +166,7 @@ fn a_renumbering_import_names_the_lines_that_an_export_lacks() {
 fn a_reader_warns_if_all_its_remaining_records_are_removed() {
     let root = tempdir().unwrap();
     let log = format!("{}/log", root.path().display());
-    // The first record fills the pipe, so the reader waits before it opens the other segments.
+    // The first record fills the pipe, so the reader waits before it has read all segments.
     let lines = "a".repeat(2 << 20) + "\nb\nc\nd\n";
     printed(
         command("append --index-bytes-max 12", &log),
@@ -180,8 +180,12 @@ fn a_reader_warns_if_all_its_remaining_records_are_removed() {
         .unwrap();
     tail.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     printed(command("truncate --before 4", &log), b"");
+    let output = tail.wait_with_output().unwrap();
+    let next = String::from_utf8(output.stdout).unwrap().lines().count();
     assert_eq!(
-        String::from_utf8(tail.wait_with_output().unwrap().stderr).unwrap(),
-        "proglog: records 1..=3 were removed before they were read; continuing at 4\n"
+        String::from_utf8(output.stderr).unwrap(),
+        format!(
+            "proglog: records {next}..=3 were removed before they were read; continuing at 4\n"
+        )
     );
 }
