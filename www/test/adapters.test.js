@@ -101,6 +101,27 @@ test("Yjs: no summary covers a record or a summary that was skipped", async () =
   await becomes(() => provider.summarize().catch((error) => /summary is no Yjs/.test(error.message)), true);
 });
 
+test("Yjs: every call of saved fails while an edit cannot be stored", async (t) => {
+  const { provider, replica, text } = await openDoc("unsaved", "ann", { online: false });
+  const { mock } = t.mock.method(replica, "appendBatch", async () => Promise.reject(new Error("the disk is full")));
+  text.insert(0, "edit");
+  await Promise.all([provider.saved(), provider.saved()].map((saved) => assert.rejects(saved, /full/)));
+  mock.restore();
+  await provider.saved();
+  assert.equal(replica.status.pending, 1);
+  await provider.clearData();
+});
+
+test("Yjs: presence has its own stream despite a query, and clearData uses the provider's module", async (t) => {
+  const home = { directory: join(scratch.path, "query"), wasmUrl: join(WWW, "dist/proglog_wasi.wasm") };
+  const url = `${server.url}v1/stream/query`;
+  const { mock } = t.mock.method(Replica, "remove");
+  for (const suffix of ["?v=1", "#top"]) {
+    await new ProglogProvider(url + suffix, new Y.Doc(), { ...home, online: false }).clearData();
+    assert.deepEqual(mock.calls.at(-1)?.arguments, [`${url}/presence`, home]);
+  }
+});
+
 test("Yjs: a refused record that is no update stays set aside", async () => {
   const list = await Replica.open(`${server.url}v1/stream/list`, { token: admin, directory: join(scratch.path, "ann"), create: true });
   await list.append("x".repeat(300_000));

@@ -10,7 +10,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { decodeFrames, encodeBatch } from "../frame.js";
 import { Log } from "../src/node.js";
 import { openStorage } from "../src/node/hub.js";
-import { Replica } from "../src/node/replica.js";
+import { Device, Replica } from "../src/node/replica.js";
 import { Hub } from "../src/replica/hub.js";
 import { encode, recordsIn } from "../src/replica/records.js";
 import { PROGRAM } from "./program.js";
@@ -129,7 +129,7 @@ test("bad arguments are refused, and say what to do", async () => {
   const text = await open("bad-text", "bad", { online: false, type: "text/plain" });
   const any = /** @type {any} */ (replica);
   const calls = [
-    ...[server.url, "no URL", `${url}%`, url.replace("//", "//name:secret@")].map((url) => () => Replica.open(url, { directory })),
+    ...[server.url, "no URL", `${url}%`, `${url}/..%2Fother`, `${url}%2F.`, url.replace("//", "//name:secret@")].map((url) => () => Replica.open(url, { directory })),
     ...[{ tokn: "" }, { token: 7 }, { rebase: true }, { create: { ttl: 1 } }, { create: { ttlSeconds: -1 } }, { create: { compact: "no" } }, { directory: undefined }].map((options) => {
       return () => Replica.open(url, /** @type {any} */ ({ directory, ...options }));
     }),
@@ -282,6 +282,49 @@ test("a rebase does not get the device's own record whose confirmation was lost"
   await sync(replica);
   assert.deepEqual(rebase.mock.calls[0]?.arguments[1].map(({ value }) => value), ["other"]);
   assert.deepEqual(await messages("own-seat"), ["taken", "other", "free"]);
+});
+
+test("a batch that a rebase shortens or reorders is refused whole, and without the next", async () => {
+  await ask("PUT", "stream/shortened", ["first"]);
+  const rebase = (/** @type {any[]} */ [large, , good, otherLarge, partner, last]) => [large, good, partner, otherLarge, last];
+  const replica = await open("shortened", "shortened", { online: false, rebase });
+  const large = "x".repeat(110_000);
+  for (const values of [[large, "dropped"], ["good"], [large, "partner"], ["last"]]) await replica.appendBatch(values.map((value) => ({ value })));
+  await sync(replica);
+  assert.deepEqual(await messages("shortened"), ["first", "good", "last"]);
+});
+
+test("a series of refusals does not fill the outbox with old states", async (t) => {
+  const refusal = { kind: "bad_request", reason: "unwanted ".repeat(1000) };
+  intercept(t, (url, init) => (hasRecords(url, init) ? Response.json(refusal, { status: 400 }) : undefined));
+  const replica = await open("series", "series", { online: false });
+  await Promise.all(Array.from({ length: 20 }, (_, n) => replica.append(n)));
+  await sync(replica);
+  assert.equal((await replica.refused()).length, 20);
+  await replica.close();
+  const stored = filesWith("series", "unwanted").map((file) => readFileSync(file, "latin1")).join();
+  assert.equal(stored.split(refusal.reason).length - 1, 20);
+});
+
+test("a failed request for the stream's type is repeated", async (t) => {
+  await ask("PUT", "stream/type-asked/a", 7, { "content-type": "text/plain" });
+  let heads = 0;
+  intercept(t, (_, { method }) => (method === "HEAD" && heads++ === 0 ? new Response(null, { status: 503 }) : undefined));
+  await sync(await open("type-asked/a", "type-asked", { type: "text/plain", create: false }));
+  const device = await Device.open({ token: admin, directory: join(scratch.path, "type-asked"), keep: `${server.url}v1/stream/type-asked/` });
+  t.after(() => device.close());
+  const found = [];
+  for await (const { type, entries } of (await device.documents()).documents) found.push(type, entries[0]?.value);
+  assert.deepEqual(found, ["text/plain", "7"]);
+});
+
+test("a listener gets no outdated status after another has closed the replica", async () => {
+  const replica = await open("listeners", "listeners", { online: false });
+  let last = replica.status;
+  replica.onStatus(({ pending }) => pending > 0 && replica.close());
+  replica.onStatus((status) => (last = status));
+  await replica.append("one");
+  assert.equal(last, replica.status);
 });
 
 test("a rebase gets the pending and the new records, and may change, drop and add", async () => {

@@ -7,6 +7,7 @@ import { Replica } from "proglog/replica";
 import { Awareness } from "y-protocols/awareness";
 import * as Y from "yjs";
 
+import { HOME_OPTIONS } from "../replica/options.js";
 import { Presence, follows } from "./presence.js";
 import { HAS_EDITS, STRAY, apply, erasure, merge, missing, summarize } from "./updates.js";
 
@@ -90,8 +91,8 @@ export class ProglogProvider extends Connector {
   #wasOffline = true;
   /** Updates queued for the next append. @type {Uint8Array[]} */
   #waiting = [];
-  /** The updates of the appends that have no answer yet. @type {Set<Uint8Array[]>} */
-  #unanswered = new Set();
+  /** The appends that have no answer yet, by their updates. @type {Map<Uint8Array[], Promise<unknown>>} */
+  #unanswered = new Map();
   /** Resolves when `#waiting` is empty, or an append has failed. @type {Promise<void> | undefined} */
   #appending;
 
@@ -112,8 +113,9 @@ export class ProglogProvider extends Connector {
     if (!(doc instanceof Y.Doc)) throw new TypeError("the second argument must be a Y.Doc, of the same copy of yjs that proglog/yjs imports");
     super(doc, awareness ?? new Awareness(doc));
     this.#url = `${url}`;
-    this.#presenceUrl = presence ?? `${url}/presence`;
-    this.#access = Object.fromEntries(Object.entries(options).filter(([name]) => ["token", "user", "directory", "memory"].includes(name)));
+    const withoutQuery = this.#url.replace(/[?#].*/s, "");
+    this.#presenceUrl = presence ?? `${withoutQuery}/presence`;
+    this.#access = Object.fromEntries(Object.entries(options).filter(([name]) => ["token", ...HOME_OPTIONS].includes(name)));
     this.#isOnline = options.online ?? true;
     this.#ownsAwareness = !awareness;
     this.#hasSummaries = summaries;
@@ -146,8 +148,8 @@ export class ProglogProvider extends Connector {
   async saved() {
     await this.whenLoaded;
     await this.#appending;
-    // Retry any updates that a failed append put back in the queue.
-    await this.#appendWaiting();
+    // Retry any updates that a failed append put back in the queue. Another caller may already be doing so.
+    await Promise.all([...this.#unanswered.values(), this.#appendWaiting()]);
   }
 
   /**
@@ -299,9 +301,10 @@ export class ProglogProvider extends Connector {
     if (this.#hasStrayEdits) this.#queueMissing();
     if (this.#waiting.length === 0) return;
     const updates = merge(this.#waiting.splice(0));
-    this.#unanswered.add(updates);
     try {
-      await this.#replica.appendBatch(updates.map((value) => ({ value, headers })));
+      const appended = this.#replica.appendBatch(updates.map((value) => ({ value, headers })));
+      this.#unanswered.set(updates, appended);
+      await appended;
     } catch (error) {
       this.#waiting.unshift(...updates);
       throw error;
@@ -346,7 +349,7 @@ export class ProglogProvider extends Connector {
    */
   #unapplied({ confirmed, added }) {
     const applied = new Set(confirmed.length > 0 ? this.#stored.pending.map(({ id }) => id) : []);
-    const own = [...this.#unanswered].flat();
+    const own = [...this.#unanswered.keys()].flat();
     const isOwn = (/** @type {Entry} */ { value }) => own.some((it) => it.length === value?.length && it.every((byte, at) => byte === value[at]));
     return [...confirmed.filter(({ id, isMine }) => !isMine || !applied.has(id)), ...added].filter((it) => !isOwn(it));
   }
@@ -423,7 +426,7 @@ export class ProglogProvider extends Connector {
   /** Returns an update with the document's changes that are neither stored nor queued. */
   #missing() {
     const { summary, confirmed, pending } = this.#stored;
-    const unstored = [...this.#unanswered, this.#waiting].flat().map((value) => ({ value }));
+    const unstored = [...this.#unanswered.keys(), this.#waiting].flat().map((value) => ({ value }));
     return missing(this.doc, summary, [...confirmed, ...pending, ...unstored]);
   }
 

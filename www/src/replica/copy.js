@@ -537,7 +537,6 @@ export class Copy {
     this.recovery.conclude(last, lost, resent);
     const again = lost.filter(({ id }) => resent.has(id)).flatMap(({ bytes }) => recordsIn(bytes));
     // A batch whose last records are not sent again must not take in the next batch.
-    const endOf = (/** @type {Stored | undefined} */ record) => record && record.offset + record.remaining;
     const batched = again.map((record, n) => (endOf(record) === endOf(again[n + 1]) ? record : { ...record, remaining: 0 }));
     if (again.length > 0) this.#copy([...batched, ...this.pending]);
     this.#trim();
@@ -565,9 +564,18 @@ export class Copy {
    * @param {number} basis
    */
   rebase(drafts, basis) {
-    const before = new Map(this.pending.map((record) => [record.id, { remaining: record.remaining, original: originalOf(record) }]));
+    const pending = new Map(this.pending.map((record) => [record.id, record]));
+    const kept = drafts.map(({ id }) => pending.get(id));
+    const lastOfBatch = new Map(kept.map((record) => [endOf(record), record]));
+    const batched = drafts.map((draft, n) => {
+      const record = kept[n];
+      if (!record) return { ...draft, remaining: 1 };
+      // A batch without its last record ends earlier, unless a new record follows, which may replace that one.
+      const isEnd = lastOfBatch.get(endOf(record)) === record && (record.remaining === 0 || kept[n + 1] !== undefined);
+      return { ...draft, remaining: isEnd ? 0 : 1, original: originalOf(record) };
+    });
     Object.assign(this.state, { basis, isBasisCut: false });
-    this.#replace(drafts.map((draft) => ({ ...draft, remaining: 1, ...before.get(draft.id) })), this.pending);
+    this.#replace(batched, this.pending);
   }
 
   /** The offsets of the confirmed records. Empty unless a record is doubted. */
@@ -839,6 +847,11 @@ function coverOf(gaps) {
 function hasContent(frame, { key, value }) {
   const [own] = recordsIn(frame);
   return own?.value.length === value.length && own.key === key && own.value.every((byte, at) => byte === value[at]);
+}
+
+/** Returns the last offset of a record's batch. @param {Stored | undefined} record */
+function endOf(record) {
+  return record && record.offset + record.remaining;
 }
 
 /** Returns the sequence of a record of either log. @param {Stored} record */

@@ -91,6 +91,9 @@ export async function targetOf(given, isPrefix = false) {
   } catch {
     // `url` stays empty, and is rejected below.
   }
+  // A request would resolve a decoded `..`, and reach another stream. A prefix's last part may be incomplete.
+  const hasDotSegment = /\/\.\.?\//.test(isPrefix ? url : `${url}/`);
+  if (hasDotSegment) throw invalid("a part of the stream's name is `.` or `..`; give another name");
   if (isPrefix) {
     if (!/^https?:.*\/v1\/stream\//.test(url) || url.endsWith("*")) throw invalid("`keep` must be the beginning of the streams' URLs, like https://logs.example/v1/stream/notes/");
     return { url, name: (await nameOf(url)) + FEED };

@@ -19,7 +19,10 @@ export class Status {
   set(status, isForced = false) {
     if (!isForced && textOf(status) === textOf(this.value)) return;
     this.value = status;
-    for (const listener of [...this.#listeners]) attempt(() => listener(status));
+    for (const listener of [...this.#listeners]) {
+      // An earlier listener may have caused a newer status, which all listeners have got.
+      if (this.value === status) attempt(() => listener(status));
+    }
   }
 
   /** Adds a listener, and returns a function that removes it. @param {(status: S) => void} listener */

@@ -1,7 +1,7 @@
 // Decides what a replica asks of its server. This is a state machine without I/O, like ../pushing.js: `pull` and `push`
 // yield steps, and are resumed with each step's result or error. online.js performs them.
 
-import { Passing, isLoss } from "../answer.js";
+import { Passing, isLoss, isTemporary } from "../answer.js";
 import { sendError } from "../error.js";
 import { Sending, retryMs } from "../sending.js";
 import { NONE, redactedIn } from "./copy.js";
@@ -420,8 +420,9 @@ export class Syncing {
     }
     // Fetch the content type if the stream is new to the device, or may have been recreated.
     if (!copy.state.revision || copy.next === 0) {
-      const { type } = yield { do: "fetch", route: "stream", request: { method: "HEAD" } };
-      copy.state.type = type;
+      const head = yield { do: "fetch", route: "stream", request: { method: "HEAD" } };
+      if (isTemporary(head.status)) throw failure(head, "the stream's type cannot be read now");
+      copy.state.type = head.type;
     }
     const [{ summary }, allRedacted] = [removals, redactedIn({ gaps, redacted })];
     if (copy.next > 0 && countOf(allRedacted) > countOf(copy.state.redacted ?? [])) this.#checkAttended();
@@ -510,6 +511,7 @@ export class Syncing {
       // Wait until earlier records are confirmed, because `refuse` sets aside only the oldest pending records.
       if (copy.pending[0] !== shipment.records[0]) return yield* this.#waitForPull(next);
       copy.refuse(shipment.records.length, errorIn(answer).reason ?? failure(answer).message);
+      copy.tidy();
       // Keep pushes small, or each further refusal would need a search through the whole outbox.
       if (kind !== "closed") this.#pushBytes = shipment.frames.length;
       this.#sending = new Sending(BATCH_BYTES);
