@@ -22,6 +22,7 @@ on_each_store!(plain: a_copy_matches_its_original);
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const STEPS: u64 = 150;
+const COMPACTED: [(&str, &str); 2] = [("stream-compact", "key"), ("stream-tombstone-seconds", "0")];
 
 fn a_copy_matches_its_original(store: &dyn Store) {
     seeds::for_each("MIRROR", 1, |rng| {
@@ -151,7 +152,7 @@ fn operate(server: &Server, name: &str, model: &mut Model, step: u64, rng: &mut 
             0 => send("POST /v1/removed/*", &[], ""),
             1 => send("DELETE /v1/removed/*", &[], ""),
             2 => send("PUT /v1/stream/*", &[("stream-forked-from", "a")], ""),
-            3 => send("PUT /v1/stream/*", &[("stream-compact", "key")], ""),
+            3 => send("PUT /v1/stream/*", &COMPACTED, ""),
             _ => send("PUT /v1/stream/*", &[], "0"),
         };
         return false;
@@ -207,8 +208,13 @@ impl Model {
     fn may_refuse(&self, original: &Home, can_rewrite: bool) -> bool {
         let kept = records(original);
         let is_absent = |key| kept.iter().all(|it| it.key() != Some(key));
-        (!can_rewrite || self.end < bounds(original).start)
-            && self.copied.iter().filter_map(|it| it.key()).any(is_absent)
+        let start = bounds(original).start;
+        let must_stay = |it: &&Record| !can_rewrite || it.offset().0 < start;
+        self.copied
+            .iter()
+            .filter(must_stay)
+            .filter_map(|it| it.key())
+            .any(is_absent)
     }
 
     fn compare(&mut self, server: &Server, name: &str, homes: [&Home; 2], can_rewrite: bool) {

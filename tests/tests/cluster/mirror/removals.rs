@@ -133,6 +133,32 @@ fn a_key_whose_tombstone_was_compacted_is_removed_or_refused(store: &dyn Store) 
 }
 
 #[test]
+fn a_key_that_has_aged_out_stays_in_the_copy() {
+    let [root, copy] = [(); 2].map(|()| tempdir().unwrap());
+    let server = serve_directory(root.path());
+    for (name, seconds, expected) in [
+        ("young", "86400", (Ok(()), "13")),
+        ("doubtful", "0", (Err(ErrorKind::Conflict), "1")),
+    ] {
+        let run = || copy_once(local(root.path()), local(copy.path()));
+        let put = |key, value| server.ok(&format!("POST /v1/records/{name}"), &keyed(key, value));
+        let headers = [
+            ("stream-compact", "key"),
+            ("stream-tombstone-seconds", seconds),
+        ];
+        server.ask(&format!("PUT /v1/stream/{name}"), &headers, "");
+        put("ann", "1");
+        run().unwrap();
+        server.ok(&format!("DELETE /v1/records/{name}?before=1"), "");
+        put("bob", "2");
+        put("bob", "3");
+        server.ok(&format!("POST /v1/compact/{name}"), "");
+        let copied = local(&copy.path().join("streams").join(name));
+        assert_eq!((run(), &*values(&copied)), expected);
+    }
+}
+
+#[test]
 fn a_copy_that_lacks_records_is_refused() {
     for is_redacted in [false, true] {
         let [from, to] = [(); 2].map(|()| tempdir().unwrap());

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use proglog::{GapCause, Offset};
+use proglog::{Clock, GapCause, Offset};
 
 use super::Pair;
 use crate::{
@@ -12,12 +12,16 @@ use crate::{
 
 /// Each removal rewrites a segment, so beyond this many records a new copy is faster.
 const REMOVED_MAX: usize = 1000;
+const MISSED_DELETIONS: &str =
+    "records that may have deleted some of its keys were removed before they were copied";
 
 /// The keys that have a value in the copy's records below `end`, each with the offset of that value.
 #[derive(Default)]
 pub(super) struct LiveKeys {
     offsets: HashMap<Vec<u8>, Offset>,
     end: Offset,
+    /// When the last of those records was appended.
+    appended_ms: Option<u64>,
 }
 
 impl LiveKeys {
@@ -30,6 +34,7 @@ impl LiveKeys {
                 None => None,
             };
             self.end = record.offset().next();
+            self.appended_ms = record.appended_ms();
         }
         Ok(())
     }
@@ -43,18 +48,14 @@ impl Pair {
         let Some(target) = self.target.as_ref().filter(|_| !deleted.is_empty()) else {
             return Ok(());
         };
-        // Without compaction, the keys have more likely just aged out, and such records must stay in the copy.
-        let is_compacted = missed != GapCause::Skipped
-            || Config::read(&self.from)?
-                .is_some_and(|it| it.retention.compact_tombstone_seconds.is_some());
-        let may_remove = is_compacted && self.is_related && self.to.backend.can_rewrite();
+        let may_remove = self.is_related && self.to.backend.can_rewrite();
         let (target, mut offsets) = (target.get()?, Vec::new());
         for record in target.scan(target.lowest_offset()?) {
             let record = record?;
             if record.key().is_some_and(|it| deleted.contains(it)) {
                 offsets.push(record.offset());
                 if !may_remove || offsets.len() > REMOVED_MAX {
-                    return Err(self.differs("records that may have deleted some of its keys were removed before they were copied"));
+                    return Err(self.differs(MISSED_DELETIONS));
                 }
             }
         }
@@ -62,7 +63,7 @@ impl Pair {
         offsets.into_iter().try_for_each(|it| self.redact_copy(it))
     }
 
-    /// Returns the copy's live keys of which the original has no record, unless a loss or a summary explains that.
+    /// Returns the copy's live keys of which the original has no record, because they were compacted.
     fn find_deleted_keys(&mut self, missed: GapCause) -> Result<HashSet<Vec<u8>>> {
         if let Some(target) = &self.target {
             self.keys.update(target.get()?)?;
@@ -75,7 +76,10 @@ impl Pair {
             .iter()
             .map(|(key, at)| (&**key, *at))
             .collect();
-        if missed == GapCause::Redacted || self.is_summarized()? {
+        if missed == GapCause::Redacted
+            || missed == GapCause::Compacted && self.keeps_new_tombstones()?
+            || self.is_summarized()?
+        {
             absent.retain(|_, offset| *offset >= lowest);
         }
         let mut records = source.scan(lowest);
@@ -88,16 +92,26 @@ impl Pair {
         }
         let mut deleted = HashSet::new();
         for (key, offset) in absent {
-            if offset < lowest
-                || source
-                    .locate(offset)?
-                    .gap
-                    .is_some_and(|it| it.cause == GapCause::Compacted)
+            if offset < lowest {
+                // The record must stay if it has only aged out, and go if its key was deleted. Nothing tells which.
+                return Err(self.differs(MISSED_DELETIONS));
+            }
+            if source
+                .locate(offset)?
+                .gap
+                .is_some_and(|it| it.cause == GapCause::Compacted)
             {
                 deleted.insert(key.to_vec());
             }
         }
         Ok(deleted)
+    }
+
+    /// Returns whether, by the stream's setting, all uncopied tombstones are too young to be dropped.
+    fn keeps_new_tombstones(&self) -> Result<bool> {
+        let kept = Config::read(&self.from)?.and_then(|it| it.retention.compact_tombstone_seconds);
+        let times = Clock::default().now_ms().zip(self.keys.appended_ms);
+        Ok(times.is_some_and(|(now, then)| now.saturating_sub(then) / 1000 < kept.unwrap_or(0)))
     }
 
     /// Returns whether the original has a summary of all records below its lowest offset.
