@@ -275,6 +275,25 @@ fn a_lower_storage_limit_does_not_empty_a_stream(engine: &str) {
 }
 
 #[test]
+fn a_dry_run_names_a_summary_that_goes_later() {
+    let site = Site::new("native", &[]);
+    site.create("s", &[], "1");
+    site.ok(&(site.served().summary_request("s") + "&history=keep"), "1");
+    assert_eq!(
+        site.append("s", &json!(vec!["x".repeat(40_000); 4]).to_string()),
+        204
+    );
+    let forecast = site.ok(
+        "PATCH /v1/settings/s",
+        r#"{"retain_bytes":100000,"dry_run":true}"#,
+    );
+    assert_eq!(
+        forecast["removes"],
+        json!({"now": 0, "later": 5, "summary": true})
+    );
+}
+
+#[test]
 fn a_compaction_keeps_tombstones_for_a_day_or_the_streams_longer_setting() {
     let mut site = Site::new("native", &[]);
     let streams = [("long", "2592000", 72), ("short", "60", 2)];

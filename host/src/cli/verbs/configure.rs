@@ -132,11 +132,11 @@ fn removal(removes: &Value) -> Option<String> {
         "; removes {} now",
         count(removes["now"].as_u64()?, "record")
     );
-    if removes["summary"] == true {
-        text += ", with the summary";
-    }
     if let later @ 1.. = removes["later"].as_u64()? {
         text += &format!(", and {later} when newer ones fill the limit");
+    }
+    if removes["summary"] == true {
+        text += ", with the summary";
     }
     Some(text)
 }

@@ -20,7 +20,7 @@ pub(crate) struct Forecast {
     now: u64,
     /// The number of offsets that go with later appends: those in an oversized segment, or beyond the server's limit.
     later: u64,
-    /// Whether the summary goes at once, because records after it do.
+    /// Whether the summary goes, at once or later, because records after it do.
     summary: bool,
 }
 
@@ -51,7 +51,7 @@ impl Forecast {
         Ok(Self {
             now: first.min(bounds.end()).0.saturating_sub(bounds.lowest.0),
             later: first_later.0.saturating_sub(first.0),
-            summary: summary_end.is_some_and(|it| it < first),
+            summary: summary_end.is_some_and(|it| it < first.max(first_later)),
         })
     }
 }
