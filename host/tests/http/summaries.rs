@@ -678,3 +678,27 @@ fn a_redaction_reaches_removed_forks_after_an_undeletion_without_the_source() {
         assert_eq!(undeleted.0, 404, "{erased}");
     }
 }
+
+#[test]
+fn retention_keeps_the_summary_of_a_stream_that_was_closed_after_it() {
+    let logs = with_stream("native", 2);
+    assert_eq!(logs.summarize("a", &logs.end("a"), "all").0, 200);
+    let closed = logs.ask("POST", "/v1/stream/a", &[("stream-closed", "true")], "");
+    assert_eq!(closed.0, 204);
+    // The closing record must be older than the shortest retention.
+    std::thread::sleep(Duration::from_millis(1100));
+    let settings = logs.json("PATCH", "/v1/settings/a", r#"{"retain_seconds":1}"#);
+    assert_eq!(settings["removes"]["summary"], false);
+    assert_eq!(logs.summary("a").as_deref(), Some("all"));
+}
+
+#[test]
+fn erasing_a_stream_with_forks_keeps_a_stray_log_inside_it() {
+    let logs = with_stream("native", 1);
+    assert_eq!(logs.fork("b", &logs.end("a")), 201);
+    let stray = logs.home().join("orders");
+    drop(Log::open(&stray, Options::new()).unwrap());
+    logs.json("DELETE", "/v1/stream/a", "");
+    logs.json("DELETE", "/v1/removed/a", "");
+    assert!(stray.join("0.store").exists() && !logs.home().join("0.store").exists());
+}

@@ -156,6 +156,23 @@ fn a_refused_cut_leaves_the_stream_usable() {
 }
 
 #[test]
+fn a_refused_redaction_does_not_stay_pending() {
+    let nodes = Nodes::plain();
+    let server = serve(&nodes, "--dir shop");
+    server.ok("PUT /v1/stream/s", "1");
+    assert_eq!(
+        server
+            .ask("PUT /v1/stream/fork", &[("stream-forked-from", "s")], "")
+            .0,
+        201
+    );
+    assert_eq!(server.status("DELETE /v1/records/s?offset=0"), 501);
+    // A stopping server would retry it, and log the failure.
+    let logged = server.stop();
+    assert!(!logged.contains(r#"stream "s": NATS cannot"#), "{logged}");
+}
+
+#[test]
 fn a_refused_sync_fails_no_written_append_of_its_commit() {
     let nodes = Nodes::start(1, "jetstream { store_dir: store }");
     let server = &serve(&nodes, "--dir shop --durability written");

@@ -297,8 +297,9 @@ impl Audit<'_> {
         if let (Some(first), Some(ms)) = (first.filter(|it| it.born_ms >= START_MS), retain_ms) {
             let since_ms = first.born_ms.max(log.created_ms).max(time.undisturbed_ms);
             let is_young = time.age_min_ms(since_ms) <= ms + ms / 4 + 2 * RETENTION_ROUND_MS;
+            // A closing record may stay for the sake of a summary.
             require(
-                is_young || log.has_damage(),
+                is_young || log.has_damage() || lowest == log.end(),
                 || "retention by age does not keep up",
             )?;
         }

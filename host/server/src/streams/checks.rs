@@ -10,7 +10,7 @@ use proglog_engine::catalog::{
     ABANDONED_AFTER, CHECK_WITHIN, Catalog, Entry, LogState, RETAIN_EVERY,
 };
 
-use super::registry::Registry;
+use super::{policy::retention::is_only_summary, registry::Registry};
 use crate::{
     Engine, ErrorKind, Outcome, ServerError,
     limits::blocking,
@@ -138,6 +138,9 @@ pub(super) fn retain_by_age(
         .log()
         .inspect(|log, bounds| match bounds.lowest == bounds.next {
             true if hears_of_appends => Ok(Some(Duration::MAX)),
+            _ if is_only_summary(bounds.lowest, bounds.summary.as_deref(), bounds.closed_at) => {
+                Ok(Some(RARELY))
+            }
             _ => Ok(find(log, bounds.lowest)),
         })?;
     Ok(time.unwrap_or(age_max.min(RARELY)).max(RETAIN_EVERY))

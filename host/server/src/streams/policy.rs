@@ -18,7 +18,7 @@ use proglog_engine::numbers::{Revision, Rewrite};
 pub(super) use self::clustered::{as_race, use_step};
 use self::{
     clustered::Following,
-    retention::{first_spared, has_earlier_segment, oversized, retain},
+    retention::{first_spared, has_earlier_segment, is_only_summary, oversized, retain},
 };
 use super::{
     Settings,
@@ -247,7 +247,10 @@ impl StreamPolicy {
     ) -> Outcome<()> {
         self.bytes_since_retention = 0;
         let (retention, now_ms) = self.settings.clock.guard(retention);
-        retain(self, engine, retention, now_ms, spared)?;
+        let closed_at = self.checkpoint.state.closed_at();
+        if !is_only_summary(engine.lowest_offset()?, self.summary.as_deref(), closed_at) {
+            retain(self, engine, retention, now_ms, spared)?;
+        }
         self.changed(engine)
     }
 

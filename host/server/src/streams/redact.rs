@@ -117,6 +117,11 @@ impl<'a> Redaction<'a> {
         Ok(!self.dependents.is_empty())
     }
 
+    /// Returns whether the redaction must change a log, and not only summaries.
+    pub(super) fn removes_records(&self) -> bool {
+        self.record.is_some() || self.dependents.iter().any(|it| it.1.is_some())
+    }
+
     /// Fails if the redaction would withdraw a summary whose records are gone.
     pub(super) fn check_state_stays(&mut self) -> Outcome<()> {
         let (offset, mut names) = (self.offset, Vec::new());

@@ -407,7 +407,7 @@ impl Mirror {
             None => created_streams(&self.from)?,
         };
         self.skip_damaged(&mut homes);
-        for (config, from) in Config::all(homes)? {
+        for (config, from) in self.without_second_copies(Config::all(homes)?) {
             let to = home_of(&self.to, &config.name)?;
             if !config.is_erased {
                 found.insert(Some((config.name, config.id)), (from, to));
@@ -453,6 +453,18 @@ impl Mirror {
         Ok(())
     }
 
+    /// Leaves out the directories that were copied by hand, because the server does not serve them.
+    fn without_second_copies(&self, streams: Vec<(Config, Home)>) -> Vec<(Config, Home)> {
+        let (mut served, mut misplaced): (Vec<_>, Vec<_>) =
+            streams.into_iter().partition(|(config, home)| {
+                home_of(&self.from, &config.name)
+                    .is_ok_and(|it| it.backend.path() == home.backend.path())
+            });
+        misplaced.retain(|(config, _)| served.iter().all(|it| it.0.name != config.name));
+        served.append(&mut misplaced);
+        served
+    }
+
     /// Moves the streams in a directory whose files cannot be used from `homes` to `skipped`. Checks only those that are
     /// not being copied yet.
     fn skip_damaged(&mut self, homes: &mut Vec<Home>) {
@@ -496,7 +508,8 @@ fn stored_id(home: &Home) -> Result<Option<StreamId>> {
 
 /// Turns an error into `None` if the stream with this id was removed meanwhile.
 fn unless_removed<T>(result: Result<T>, home: &Home, id: Option<StreamId>) -> Result<Option<T>> {
-    let is_removed = || stored_id(home).is_ok_and(|it| it != id);
+    let is_removed =
+        || Config::read(home).is_ok_and(|it| it.is_none_or(|it| Some(it.id) != id || it.is_erased));
     match result {
         Err(error) if id.is_some() && error.kind() != ErrorKind::Unavailable && is_removed() => {
             Ok(None)

@@ -217,3 +217,40 @@ fn a_mirror_needs_fewer_descriptors_than_it_has_streams() {
         );
     }
 }
+
+#[test]
+fn a_second_copy_of_a_stream_is_not_mirrored() {
+    let [from, to] = [(); 2].map(|()| tempdir().unwrap());
+    let (server, stream) = (serve_directory(from.path()), from.path().join("streams/s"));
+    server.ok("PUT /v1/stream/s", "1");
+    server.stop();
+    let copied = Command::new("cp")
+        .arg("-a")
+        .args([&stream, &stream.with_extension("bak")])
+        .status();
+    assert!(copied.unwrap().success());
+    Log::open(&stream, Options::new())
+        .unwrap()
+        .append("2")
+        .unwrap();
+    copy_once(local(from.path()), local(to.path())).unwrap();
+    assert_eq!(values(&local(&to.path().join("streams/s"))), "12");
+}
+
+#[test]
+fn the_keys_of_a_lost_segment_stay_in_the_copy() {
+    let [from, to] = [(); 2].map(|()| tempdir().unwrap());
+    let server = serve_directory(from.path());
+    let run = || copy_once(local(from.path()), local(to.path()));
+    server.ask("PUT /v1/stream/s", &[("stream-compact", "key")], "");
+    server.ok("POST /v1/records/s", &keyed("ann", "1"));
+    server.ok("POST /v1/compact/s", DROP_TOMBSTONES);
+    run().unwrap();
+    server.ok("POST /v1/records/s", &keyed("bob", "2"));
+    server.ok("POST /v1/records/s", &keyed("bob", "3"));
+    server.ok("POST /v1/compact/s", DROP_TOMBSTONES);
+    server.stop();
+    std::fs::remove_file(from.path().join("streams/s/0.store")).unwrap();
+    let outcome = (run(), &*values(&local(&to.path().join("streams/s"))));
+    assert_eq!(outcome, (Err(ErrorKind::Conflict), "1"));
+}

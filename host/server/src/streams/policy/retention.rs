@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::clustered::as_race;
 use crate::{
     Engine, Outcome, Result,
-    log::{Bounds, Change, Policy},
+    log::{Bounds, Change, Policy, Summary},
     streams::{Settings, settings::segment_bytes_for},
 };
 
@@ -47,13 +47,26 @@ impl Forecast {
         let spared = first_spared(bounds.end(), oversized.as_ref());
         let by_size = first_by_size(engine, retention.bytes_max.take(), spared)?;
         let first = by_size.max(engine.retained_from(&retention, Some(now_ms))?);
-        let summary_end = bounds.summary.as_ref().and_then(|it| it.offset);
+        let summary = bounds.summary.as_deref();
+        let summary_end = summary
+            .and_then(|it| it.offset)
+            .filter(|_| !is_only_summary(bounds.lowest, summary, bounds.closed_at));
         Ok(Self {
             now: first.min(bounds.end()).0.saturating_sub(bounds.lowest.0),
             later: first_later.0.saturating_sub(first.0),
             summary: summary_end.is_some_and(|it| it < first.max(first_later)),
         })
     }
+}
+
+/// Returns whether a summary has replaced all messages of a closed stream. Retention then keeps the closing record, because
+/// the summary would go with it.
+pub(in crate::streams) fn is_only_summary(
+    lowest: Offset,
+    summary: Option<&Summary>,
+    closed_at: Option<Offset>,
+) -> bool {
+    closed_at == Some(lowest) && summary.is_some_and(|it| it.offset == closed_at)
 }
 
 /// Returns the size to which appends trim a stream: the lower of its own limit and the server's.

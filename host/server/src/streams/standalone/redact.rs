@@ -19,7 +19,7 @@ use super::{
     removal::{files::RemovedFiles, kept::KeptStreams, space::RemovalSpace},
 };
 use crate::{
-    Copies, Engine, ErrorKind, Home, Outcome, Result, ServerError,
+    Copies, Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,
     access::Caller,
     limits::blocking::WAIT_MAX,
     log::{
@@ -206,6 +206,11 @@ impl Redactions {
         )?;
         if keeps_state {
             redaction.check_state_stays()?;
+        }
+        // Refuse before storing an intent that could never be finished.
+        if redaction.removes_records() && !self.settings.home.backend.can_rewrite() {
+            let message = "NATS cannot remove a single record; copy the log to a directory with `proglog mirror --from`, and do it there";
+            return Err(Error::new(ErrorKind::Unsupported, message).into());
         }
         if has_dependents && redaction.record.is_some() && self.settings.home.disk.is_some() {
             (stream.log()).inspect(|engine, _| Ok(check_segment(engine, offset)?))?;
