@@ -252,5 +252,5 @@ fn the_keys_of_a_lost_segment_stay_in_the_copy() {
     server.stop();
     std::fs::remove_file(from.path().join("streams/s/0.store")).unwrap();
     let outcome = (run(), &*values(&local(&to.path().join("streams/s"))));
-    assert_eq!(outcome, (Err(ErrorKind::Conflict), "1"));
+    assert_eq!(outcome, (Ok(()), "13"));
 }
