@@ -58,6 +58,23 @@ pub(crate) fn open_to_change(file: &Path, options: &mut fs::OpenOptions) -> io::
     options.open(file)
 }
 
+/// Opens a file for reading. A named pipe without a writer reads as empty, instead of blocking until it has one.
+pub(crate) fn open_without_waiting(file: &Path) -> io::Result<File> {
+    #[cfg(unix)]
+    {
+        use rustix::fs::{Mode, OFlags, fcntl_setfl, open};
+        let file = open(
+            file,
+            OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
+        fcntl_setfl(&file, OFlags::empty())?;
+        Ok(file.into())
+    }
+    #[cfg(not(unix))]
+    File::open(file)
+}
+
 /// Returns a file's inode and the number of its names. `None` outside Unix.
 pub(crate) fn inode_of(file: &Metadata) -> Option<(Identity, u64)> {
     #[cfg(unix)]

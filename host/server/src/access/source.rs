@@ -18,7 +18,7 @@ use proglog_engine::{RemoteAccess, remote, secret};
 use tokio::time::sleep;
 
 use super::fingerprint;
-use crate::{Outcome, ServerError, limits::blocking, lock};
+use crate::{Outcome, ServerError, limits::blocking, lock, system::open_without_waiting};
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 /// The minimum interval between file checks triggered by unknown tokens.
@@ -223,7 +223,10 @@ impl<T: Default + Send + Sync + 'static> Reloaded<T> {
         let bytes = match place {
             Address::File(file) => {
                 last.stamp = stamp(file);
-                read_file(file, noun)
+                match last.is_pipe {
+                    true => read_with(file, noun, open_without_waiting),
+                    false => read_file(file, noun),
+                }
             }
             Address::Url(url, agent) => fetch(url, agent)
                 .map_err(|error| format!("could not fetch the {noun} at {place}: {error}")),
@@ -304,6 +307,14 @@ fn stamp(file: &Path) -> Option<Stamp> {
 }
 
 pub(super) fn read_file(file: &Path, noun: &str) -> Result<Vec<u8>, String> {
+    read_with(file, noun, |it| File::open(it))
+}
+
+fn read_with(
+    file: &Path,
+    noun: &str,
+    open: fn(&Path) -> io::Result<File>,
+) -> Result<Vec<u8>, String> {
     let (mut bytes, name) = (Vec::new(), file.display());
     if let Some(read) = secret::read_variable(file) {
         let advice = match noun {
@@ -315,7 +326,7 @@ pub(super) fn read_file(file: &Path, noun: &str) -> Result<Vec<u8>, String> {
         return read
             .map_err(|error| format!("could not read the {noun} in {name}: {error}{advice}"));
     }
-    match File::open(file).and_then(|it| it.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
+    match open(file).and_then(|it| it.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
         Ok(length) if length as u64 > FILE_BYTES_MAX => Err(format!(
             "{name} is larger than 16 MiB; give a file that has only {noun}"
         )),
@@ -398,6 +409,23 @@ mod tests {
         drop(writer);
         let path = format!("/proc/self/fd/{}", reader.as_raw_fd());
         let source = crate::access::Lines::open(path.into()).unwrap();
+        assert_eq!(source.reload(), None);
+        assert!(source.get().find(b"secret").is_some());
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_named_pipe_without_a_writer_does_not_block_a_reload() {
+        use rustix::fs::{CWD, FileType, Mode, mknodat};
+
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("tokens");
+        mknodat(CWD, &path, FileType::Fifo, Mode::RWXU, 0).unwrap();
+        let hash = crate::Token::hash("secret");
+        let source = thread::scope(|scope| {
+            scope.spawn(|| fs::write(&path, format!(r#"{{"name":"a","sha256":"{hash}"}}"#)));
+            crate::access::Lines::open(path.clone()).unwrap()
+        });
         assert_eq!(source.reload(), None);
         assert!(source.get().find(b"secret").is_some());
     }

@@ -77,6 +77,16 @@ pub(crate) async fn run<T: Send + 'static>(
     restore(run_as(Work::Thread, slots, erase(work)).await?)
 }
 
+/// Like [`run`], for `slots` that can stay taken for long. Waiting for one uses none of the tenant's permits.
+pub(crate) async fn run_queued<T: Send + 'static>(
+    slots: &Arc<Semaphore>,
+    work: impl FnOnce() -> Outcome<T> + Send + 'static,
+) -> Outcome<T> {
+    let slot = slot(slots).await?;
+    let permits = (turn(Work::Thread).await?, slot);
+    restore(run_with(Work::Thread, permits, erase(work)).await?)
+}
+
 /// Like [`run`], for work that can take long. It should stop once its request is [`Abandoned`].
 pub(crate) async fn run_long<T: Send + 'static>(
     kind: Work,
@@ -92,15 +102,21 @@ pub(crate) async fn run_long<T: Send + 'static>(
 pub(crate) type Permits = (Option<OwnedSemaphorePermit>, OwnedSemaphorePermit);
 
 pub(crate) async fn permits(kind: Work, slots: &Arc<Semaphore>) -> Outcome<Permits> {
-    let turn = turn(kind).await?;
-    let Ok(Ok(slot)) = timeout(WAIT_MAX, Arc::clone(slots).acquire_owned()).await else {
-        return Err(ServerError::Busy);
-    };
-    Ok((turn, slot))
+    Ok((turn(kind).await?, slot(slots).await?))
+}
+
+async fn slot(slots: &Arc<Semaphore>) -> Outcome<OwnedSemaphorePermit> {
+    match timeout(WAIT_MAX, Arc::clone(slots).acquire_owned()).await {
+        Ok(Ok(slot)) => Ok(slot),
+        _ => Err(ServerError::Busy),
+    }
 }
 
 async fn run_as(kind: Work, slots: &Arc<Semaphore>, work: Erased) -> Outcome<ErasedResult> {
-    let (turn, slot) = permits(kind, slots).await?;
+    run_with(kind, permits(kind, slots).await?, work).await
+}
+
+async fn run_with(kind: Work, (turn, slot): Permits, work: Erased) -> Outcome<ErasedResult> {
     let admission = tenant::admission();
     let done = spawn_erased(Box::new(move || {
         let _slot = slot;
@@ -211,6 +227,17 @@ mod tests {
 
     use super::*;
     use crate::limits::tenant::{scope, tests::admitted};
+
+    #[tokio::test(start_paused = true)]
+    async fn queued_work_leaves_the_tenants_threads_to_its_other_requests() {
+        let [taken, free] = [0, 1].map(|it| Arc::new(Semaphore::new(it)));
+        scope(admitted("a", 1), async {
+            let mut queued = [(); 2].map(|()| Box::pin(run_queued(&taken, || Ok(()))));
+            assert!(queued.iter_mut().all(|it| it.now_or_never().is_none()));
+            run(&free, || Ok(())).await.unwrap();
+        })
+        .await;
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_tenants_long_work_takes_turns_and_stops_with_its_request() {

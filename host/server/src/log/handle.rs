@@ -193,7 +193,7 @@ impl ServedLog {
         work: impl FnOnce(&Self) -> Outcome<T> + Send + 'static,
     ) -> Outcome<T> {
         let log = Arc::clone(self);
-        blocking::run(&self.maintenance_calls, move || log.finish_call(work(&log))).await
+        blocking::run_queued(&self.maintenance_calls, move || log.finish_call(work(&log))).await
     }
 
     pub(super) fn finish_call<T>(&self, done: Outcome<T>) -> Outcome<T> {
