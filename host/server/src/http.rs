@@ -34,6 +34,7 @@ mod record_formats;
 mod records;
 mod removed;
 mod routes;
+mod safeguards;
 mod serve;
 mod settings;
 mod ship;

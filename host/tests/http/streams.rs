@@ -110,6 +110,67 @@ fn app(server: &Server, streams: &Arc<Streams>) -> axum::Router {
 
 const TEXT: (&str, &str) = ("content-type", "text/plain");
 
+#[test]
+fn no_change_ignores_its_dry_run_or_its_condition() {
+    let logs = Logs::new("native", StreamLimits::default());
+    let (record, at_start) = (r#"{"value":"MQ=="}"#, [("if-match", "0_0")]);
+    logs.ask("PUT", "/v1/stream/a", &[TEXT], "");
+    for status in [200, 412] {
+        assert_eq!(
+            logs.ask("POST", "/v1/records/a", &at_start, record).0,
+            status
+        );
+    }
+    let state = || {
+        [
+            "/v1/streams",
+            "/v1/removals/a",
+            "/v1/settings/a",
+            "/v1/info",
+        ]
+        .map(|it| logs.json("GET", it, ""))
+    };
+    let before = state();
+    let refuses = |method: &str, path: &str, headers: &[(&str, &str)], body: &str, word: &str| {
+        let (status, answer) = logs.ask(method, path, headers, body);
+        assert!(
+            status == 400 && answer.contains(word),
+            "{method} {path}: {answer}"
+        );
+    };
+    for (method, path, body) in [
+        ("PATCH", "/v1/settings/a?", r#"{"retain_seconds":1}"#),
+        ("PUT", "/v1/stream/b?", ""),
+        ("PUT", "/v1/readers/r?", r#"{"offset":0}"#),
+        ("POST", "/v1/compact/a?", ""),
+        ("POST", "/v1/records?", record),
+        ("POST", "/v1/records/a?skip_to=9&", record),
+        ("DELETE", "/v1/records/a?offset=0&", ""),
+        ("DELETE", "/v1/summary/a?", ""),
+    ] {
+        refuses(method, path, &at_start, body, "If-Match");
+        refuses(method, &format!("{path}dry_run=true"), &[], body, "dry_run");
+    }
+    refuses("POST", "/v1/stream/a?dry_run", &[TEXT], "x", "dry_run");
+    refuses("DELETE", "/v1/stream/a?dry-run=1", &[], "", "dry_run");
+    refuses(
+        "DELETE",
+        "/v1/stream/a",
+        &[],
+        r#"{"dry_run":true}"#,
+        "dry_run",
+    );
+    refuses(
+        "POST",
+        "/v1/records/a?skip_to=9&expected_next_offset=1",
+        &[],
+        record,
+        "skip_to",
+    );
+    assert_eq!(state(), before);
+    logs.json("DELETE", "/v1/stream/a?dry_run=false", "{}");
+}
+
 fn a_conditional_deletion_removes_no_append_that_came_first(engine: &str) {
     let (logs, start) = (Logs::new(engine, StreamLimits::default()), Barrier::new(2));
     let ask = |method| {

@@ -14,10 +14,11 @@ use super::{
     BYTES, LINES,
     call::{Call, append_memory, check_record_count},
     compress,
-    durable::{add_next, add_skipped, parse_cursor},
+    durable::{add_next, add_skipped, expected_ends, parse_cursor},
     json, poll,
     query::Query,
     record_formats::Records,
+    safeguards::unsupported_condition,
 };
 use crate::{
     Copies, Engine, Outcome, ServerError, Streams,
@@ -166,12 +167,28 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
             Ok(records)
         })
         .await?;
+    let expected_ends = expected_ends(&call.head.headers)?;
+    if expected_ends.is_some()
+        && (call.name().is_empty() || skip_to.is_some() || records.is_empty())
+    {
+        return Err(unsupported_condition());
+    }
     if let Some(next) = skip_to {
+        // The condition is checked after the gap is stored, so it could never hold.
+        if options.expected_next_offset.is_some_and(|it| it < next) {
+            return Err(ServerError::invalid(
+                "`expected_next_offset` is below `skip_to`; give the offset after the gap",
+            ));
+        }
         let skip = move |engine: &dyn Engine| engine.skip_to_because(next, cause);
         log.call_alone(move |log| until_won(|| log.mutate(Change::Skip, skip)))
             .await?;
     }
-    let request = Posted { records, options };
+    let request = Posted {
+        records,
+        options,
+        expected_ends,
+    };
     let appended = match call.is_checked() && !request.records.is_empty() {
         true => Box::pin(call.append_checked(&log, action, request, memory)).await?,
         false => log.append(request, memory).await?,

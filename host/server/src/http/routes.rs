@@ -19,8 +19,8 @@ use super::{
     call::{Answer, Call, Params},
     clustered::{self, Fresh},
     durable::{self, summaries},
-    health, json_response, openapi, page, positions, readers, records, removed, settings, ship,
-    tokens,
+    health, json_response, openapi, page, positions, readers, records, removed, safeguards,
+    settings, ship, tokens,
 };
 use crate::{Outcome, ServerError, access::Right};
 
@@ -35,6 +35,8 @@ pub(super) struct Route {
     /// route public.
     rights: Option<&'static [Right]>,
     fresh: Fresh,
+    /// Whether the handler evaluates `If-Match` before it changes anything. Other changes refuse that header.
+    takes_if_match: bool,
     handler: fn(Call) -> Answer,
     description: &'static str,
 }
@@ -56,6 +58,11 @@ macro_rules! routes {
             path: $path,
             rights: $rights,
             fresh: Fresh::$fresh,
+            takes_if_match: matches!(
+                (stringify!($method).as_bytes(), $path.as_bytes()),
+                (b"POST" | b"DELETE", b"/v1/stream/{*name}")
+                    | (b"POST", b"/v1/records[/{*name}]" | b"/v1/producers/{id}/{*name}")
+            ),
             handler: |call| Box::pin($handler(call)),
             description: $description,
         }),*]
@@ -278,10 +285,16 @@ impl Route {
     }
 
     /// Calls the handler if the request's caller has the right.
-    fn begin(&self, mut call: Call) -> Outcome<Answer> {
+    fn begin(&'static self, mut call: Call) -> Outcome<Answer> {
         access::authorize(&mut call, self.rights.unwrap_or_default())?;
-        Ok(admission::admit(call, |call| {
-            clustered::answer(call, self.fresh, self.handler)
+        Ok(admission::admit(call, |mut call| {
+            if !safeguards::need_check(&call, self.takes_if_match) {
+                return clustered::answer(call, self.fresh, self.handler);
+            }
+            Box::pin(async move {
+                safeguards::check(&mut call, self.takes_if_match).await?;
+                clustered::answer(call, self.fresh, self.handler).await
+            })
         }))
     }
 

@@ -252,7 +252,11 @@ fn request(rng: &mut Rng, step: usize) -> Request {
             maybe(3, "if-match", "{end}");
             body = frames(offset..offset + sequence);
             match &*log {
-                "" => SHIPMENT.to_owned(),
+                "" => {
+                    // The log at `/` refuses `If-Match`.
+                    headers.clear();
+                    SHIPMENT.to_owned()
+                }
                 _ => format!("POST /v1/producers/ZA/{stream}"),
             }
         }

@@ -29,6 +29,7 @@ impl Request for Judged {
 #[derive(Default)]
 pub(crate) struct Posted {
     pub(crate) records: Vec<PostedRecord>,
+    pub(crate) expected_ends: Option<Vec<Cursor>>,
     pub(crate) options: AppendOptions,
 }
 
@@ -57,7 +58,7 @@ impl Request for Posted {
         commit.append(&Append {
             records: &Vec::from_iter(self.records.iter().map(PostedRecord::as_new_record)),
             options: self.options,
-            expected_ends: None,
+            expected_ends: self.expected_ends.as_deref(),
         })
     }
 }
