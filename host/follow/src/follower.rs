@@ -86,6 +86,8 @@ struct Turn {
     is_open: bool,
     /// Whether an append failed in a way that leaves its outcome unknown.
     is_unanswered: bool,
+    /// Whether the last acknowledged batch reached the end of its part.
+    has_caught_up: bool,
     conflicts: u32,
     /// The notes of the last turn, which a retry must not repeat.
     noted: Vec<String>,
@@ -251,18 +253,21 @@ impl<'a> Follower<'a> {
             turn.is_suspended = false;
             self.notes.extend(turn.file.late_lines_note());
             let mut batch = None;
-            let due = match turn.file.step(&*to.log, &mut self.context) {
+            let step = turn.file.step(&*to.log, &mut self.context);
+            // A rotated part may never become quiet, so `--resume` leaves the rest to its next run.
+            let leaves_rest = !self.settings.is_following
+                && turn.file.is_only_rotated_part_written(self.start_ns);
+            let due = match step {
+                Ok(Step::Batch(read))
+                    if leaves_rest && turn.has_caught_up && read.part.is_none() =>
+                {
+                    None
+                }
                 Ok(Step::Batch(read)) => {
                     batch = Some(read);
                     Some(now)
                 }
-                // The part may never become quiet, so `--resume` leaves the rest to its next run.
-                Ok(Step::Waits)
-                    if !self.settings.is_following
-                        && turn.file.is_only_rotated_part_written(self.start_ns) =>
-                {
-                    None
-                }
+                Ok(Step::Waits) if leaves_rest => None,
                 Ok(Step::Waits) => Some(now + POLL_INTERVAL),
                 Ok(Step::Ended { must_poll }) => watcher.as_deref_mut().and_then(|watcher| {
                     let parts = turn.file.watched.iter();
@@ -398,6 +403,7 @@ impl<'a> Follower<'a> {
                     if batch.is_last() {
                         turn.due = self.settings.is_following.then(|| Instant::now() + GATHER);
                     }
+                    turn.has_caught_up = batch.lines.are_last;
                     turn.file.commit(*batch, last);
                     (turn.conflicts, turn.noted) = (0, Vec::new());
                 }

@@ -952,9 +952,29 @@ fn a_file_that_is_listed_with_its_link_is_appended_once() {
     for line in ["1\n", "2\n"] {
         add(&files.file, line);
         let notes = files.resume_with(&files.file, &[link.to_str().unwrap()]);
-        assert!(notes.contains("current.log is another name"), "{notes}");
+        assert!(notes.contains("app.log is another name"), "{notes}");
     }
     assert_eq!(files.lines(), "1 2");
+}
+
+#[test]
+fn a_link_that_is_listed_after_its_target_finds_the_rest_of_the_previous_target() {
+    let files = Files::new();
+    let [old, new, link] =
+        ["app-2026-01-01.log", "app-2026-01-02.log", "current.log"].map(|it| files.path(it));
+    let resume = |target: &Path| {
+        symlink(target, &link).unwrap();
+        files.resume_with(target, &[link.to_str().unwrap()]);
+        fs::remove_file(&link).unwrap();
+    };
+    add(&old, "1\n");
+    resume(&old);
+    tick();
+    fs::write(old.with_added_extension("gz"), gzip(b"1\n2\n")).unwrap();
+    add(&new, "3\n");
+    fs::remove_file(&old).unwrap();
+    resume(&new);
+    assert_eq!(files.lines(), "1 2 3");
 }
 
 #[test]

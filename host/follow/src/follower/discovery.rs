@@ -20,7 +20,7 @@ use crate::{
     name::{Rotation, SEPARATORS, Style, originals, without_compression},
     notes,
     part::{Part, identity},
-    paths::{in_real_directory, is_of_log, path_text},
+    paths::{in_real_directory, is_of_log, path_text, real_path},
     pattern::Trail,
     stored::Likeness,
 };
@@ -98,6 +98,7 @@ impl Follower<'_> {
             !is_matched || fs::metadata(path).map_or_else(|it| !is_absent(&it), |it| it.is_file())
         });
         named.extend(paths.iter().map(|it| it.0.clone()));
+        put_links_first(&mut paths);
         let has_new = !paths.is_empty();
         let (mut unknown, mut left_out) = (Vec::new(), Vec::new());
         for (path, is_matched) in paths {
@@ -477,6 +478,20 @@ impl Follower<'_> {
             true if !self.settings.is_following => self.fail(Error::new(ErrorKind::Io, message)),
             true => self.notes.push(message),
             false => {}
+        }
+    }
+}
+
+/// Swaps each listed link with its listed target, if that comes earlier. Only the first of the two is followed, and a
+/// shell's pattern stops listing the target once it is compressed.
+fn put_links_first(paths: &mut [Candidate]) {
+    let mut first_names = HashMap::new();
+    for at in 0..paths.len() {
+        if let (path, false) = &paths[at] {
+            let first = *first_names.entry(real_path(path)).or_insert(at);
+            if first < at && path.is_symlink() {
+                paths.swap(first, at);
+            }
         }
     }
 }
