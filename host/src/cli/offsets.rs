@@ -49,6 +49,17 @@ impl Appended {
         self.records += offsets.end.since(offsets.start);
     }
 
+    /// Forgets the records from `next` on, and returns whether there were any. Among other writers' records, the new
+    /// count may be too high.
+    pub(crate) fn cut(&mut self, next: Offset) -> bool {
+        let Some(Stretch { first, .. }) = self.offsets.filter(|it| next <= it.last) else {
+            return false;
+        };
+        self.offsets = (first < next).then(|| Stretch::of(first..next));
+        self.records = self.records.min(next.0.saturating_sub(first.0));
+        true
+    }
+
     pub(crate) fn to_json(self) -> Value {
         let (first, last) = self.offsets.map(|it| (it.first, it.last)).unzip();
         json!({ "first": first, "last": last, "records": self.records })

@@ -217,5 +217,6 @@ fn it_continues_after_damage_behind_a_gap_and_after_a_missing_segment(engine: &s
         types.join(" "),
         "segment gap damage record damage segment record"
     );
+    assert_eq!(self::items(&log, 0).1["segment"], 0);
     assert_eq!(exit, Some(1));
 }

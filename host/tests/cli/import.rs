@@ -553,12 +553,15 @@ fn a_later_export_in_one_input_does_not_lower_a_producers_sequence() {
         command.args(args);
         assert!(run(command, lines).status.success());
     };
-    let [newer, older, all] = ["native"; 3].map(NewLog::new);
+    let [newer, older] = ["native"; 2].map(NewLog::new);
     append(&newer, "1", b"b\n");
     append(&older, "0", b"a\n");
-    let exports = [newer, older].map(|it| run(it.verb("export", &[]), b"").stdout);
-    let import = all.verb("import", &[&"--renumber"]);
-    assert!(run(import, &exports.concat()).status.success());
-    append(&all, "1", b"b\n");
-    assert_eq!(all.all(&[]), b"b\na\n");
+    for format in ["--format=ndjson", "--format=binary"] {
+        let all = NewLog::new("native");
+        let exports = [&newer, &older].map(|it| run(it.verb("export", &[&format]), b"").stdout);
+        let import = all.verb("import", &[&"--renumber", &format]);
+        assert!(run(import, &exports.concat()).status.success());
+        append(&all, "1", b"b\n");
+        assert_eq!(all.all(&[]), b"b\na\n");
+    }
 }

@@ -2,15 +2,19 @@
 
 use std::{
     io::Read,
+    path::Path,
     process::{Command, Stdio},
     thread,
     time::Duration,
 };
 
+use proglog::Options;
 use proglog_harness::{Running, Server, wait_until};
+use proglog_host::{Engine, Mode, RemoteLog};
+use rustix::process::Signal;
 use tempfile::tempdir;
 
-use crate::program::{failed, printed, proglog, run, serve};
+use crate::program::{failed, flip_a_bit, printed, proglog, run, serve};
 
 /// Builds a command from `line`, with the log inserted after the verb.
 fn command(line: &str, log: &str) -> Command {
@@ -83,7 +87,11 @@ fn a_command_fails_if_the_log_loses_its_records() {
         assert_eq!(failed(command("truncate --after 0", &log), b"").0, 0);
         writer.write(rest.as_bytes());
         writer.stdin = None;
-        let (code, _, told) = writer.end();
+        let (code, summary, told) = writer.end();
+        if line.starts_with("append") {
+            let left = values(&log).lines().count();
+            assert!(summary.contains(&format!("({left} record")), "{summary}");
+        }
         assert_eq!(code, Some(expected), "{line} {rest}: {told}");
     }
 }
@@ -164,6 +172,11 @@ fn a_renumbering_import_names_the_lines_that_an_export_lacks() {
 
 #[test]
 fn a_reader_warns_if_all_its_remaining_records_are_removed() {
+    check_removal_is_noted("tail --from 0");
+    check_removal_is_noted("tail --from 0 --skip-damaged");
+}
+
+fn check_removal_is_noted(line: &str) {
     let root = tempdir().unwrap();
     let log = format!("{}/log", root.path().display());
     // The first record fills the pipe, so the reader waits before it has read all segments.
@@ -172,7 +185,7 @@ fn a_reader_warns_if_all_its_remaining_records_are_removed() {
         command("append --index-bytes-max 12", &log),
         lines.as_bytes(),
     );
-    let mut tail = command("tail --from 0", &log);
+    let mut tail = command(line, &log);
     let mut tail = tail
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -188,4 +201,55 @@ fn a_reader_warns_if_all_its_remaining_records_are_removed() {
             "proglog: records {next}..=3 were removed before they were read; continuing at 4\n"
         )
     );
+}
+
+#[test]
+fn an_import_fails_if_another_writer_takes_an_offset_of_a_gap() {
+    let root = tempdir().unwrap();
+    let served = Server::start(serve("native", root.path(), &[]));
+    let log = format!("{}/v1/stream/s", served.url);
+    let mut import = Running::start(command("import", &log));
+    import.write(b"{\"export_begin\":1,\"export_end\":1}\n");
+    assert!(import.error_line().contains("the next record will be 1"));
+    printed(command("append", &log), b"other\n");
+    import.write(b"{\"gap\":{\"first\":1,\"last\":3,\"cause\":\"compacted\"}}\n");
+    import.stdin = None;
+    assert_eq!(import.end().0, Some(6));
+}
+
+#[test]
+fn a_renumbering_import_works_beside_another_writer() {
+    let root = tempdir().unwrap();
+    let served = Server::start(serve("native", root.path(), &[]));
+    let log = format!("{}/v1/stream/s", served.url);
+    let other = RemoteLog::open(&log, Mode::Write, Options::new(), &Default::default()).unwrap();
+    thread::scope(|scope| {
+        let import =
+            scope.spawn(|| printed(command("import --renumber", &log), record(0).as_bytes()));
+        while !import.is_finished() {
+            other.append_batch(&["b".into()]).unwrap();
+        }
+    });
+    let all = run(command("tail --from 0", &log), b"").stdout;
+    assert_eq!(String::from_utf8(all).unwrap().replace("b\n", ""), "a\n");
+}
+
+#[test]
+fn a_follower_names_the_damage_that_it_skips() {
+    let root = tempdir().unwrap();
+    for engine in ["native", "wasm"] {
+        let log = format!("{}/{engine}", root.path().display());
+        printed(command("append", &log), b"a\n");
+        let mut tail = Running::start(proglog(engine, "tail", &[&log, &"-f", &"--skip-damaged"]));
+        assert_eq!(tail.line(), "a\n");
+        tail.signal(Signal::STOP);
+        for line in ["broken", "c"] {
+            printed(command("append", &log), line.as_bytes());
+        }
+        flip_a_bit(&Path::new(&log).join("0.store"), b"broken");
+        tail.signal(Signal::CONT);
+        assert_eq!(tail.line(), "c\n");
+        tail.close_stdout();
+        assert_eq!(tail.end().2, "proglog: left out record 1, damaged\n");
+    }
 }

@@ -80,7 +80,7 @@ impl RecordWriter {
     ) -> Result<(), Failure> {
         let copied = match self.format.skip_damaged {
             true => self.copy_skipping_damage(log, next, records_max),
-            false => self.copy_records(log, next, records_max),
+            false => self.copy_records(log, log.scan(*next), next, records_max),
         };
         self.out.flush()?;
         copied
@@ -89,10 +89,11 @@ impl RecordWriter {
     fn copy_records(
         &mut self,
         log: &dyn Engine,
+        mut records: impl Iterator<Item = proglog_host::Result<Record>>,
         next: &mut Offset,
         mut records_left: u64,
     ) -> Result<(), Failure> {
-        let (mut records, mut gaps) = (log.scan(*next), ReadAhead::default());
+        let mut gaps = ReadAhead::default();
         while records_left > 0
             && let Some(record) = records.next()
         {
@@ -122,17 +123,12 @@ impl RecordWriter {
         records_max: u64,
     ) -> Result<(), Failure> {
         let mut records = SkipDamaged::new(log, *next..log.next_offset()?);
-        let records_max = usize::try_from(records_max).unwrap_or(usize::MAX);
-        for record in records.by_ref().take(records_max) {
-            let record = record?;
-            self.write(&record)?;
-            *next = record.offset().next();
-        }
+        let copied = self.copy_records(log, &mut records, next, records_max);
         for damaged in &records.damaged {
             note(&format!("left out {damaged}, damaged"));
             *next = damaged.last.next().max(*next);
         }
-        Ok(())
+        copied
     }
 
     /// Writes all buffered records to standard output.

@@ -13,7 +13,7 @@ pub(super) use self::args::Append;
 use crate::cli::{
     failure::{Done, Failure},
     input::Input,
-    offsets::{Appended, Stretch},
+    offsets::Appended,
     target::{Target, directory::Rollback},
 };
 
@@ -66,16 +66,7 @@ impl Append {
     fn subtract_lost(target: &dyn Target, appended: &mut Appended) -> bool {
         let log = target.open_to_read().ok();
         // If the log cannot be read, leave the summary unchanged. The error message asks the user to check the log.
-        if let Some(next) = log.and_then(|log| log.next_offset().ok())
-            && let Some(Stretch { first, last }) = appended.offsets
-            && next <= last
-        {
-            *appended = Appended::default();
-            if first < next {
-                appended.add(&(first..next));
-            }
-            return true;
-        }
-        false
+        log.and_then(|log| log.next_offset().ok())
+            .is_some_and(|next| appended.cut(next))
     }
 }

@@ -210,10 +210,10 @@ impl Dumper<'_> {
             }
             if self.next == end && self.records_left > 0 {
                 self.dump_end(segment.base, end, &scanned)?;
-                if let Some(index) = &self.index {
-                    let summary = index.summary(segment.base, end)?;
-                    self.show(&Item::Index(summary))?;
-                }
+            }
+            if let Some(index) = self.index.as_ref().filter(|_| self.records_left > 0) {
+                let summary = index.summary(segment.base, end)?;
+                self.show(&Item::Index(summary))?;
             }
         }
         Ok(())

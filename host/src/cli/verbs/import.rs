@@ -146,6 +146,10 @@ impl Importer<'_> {
         }
         if !self.decoder.declared_ends.is_empty() {
             self.begin_exports(Some(first))?;
+        } else if self.import.renumber && self.declared_end == Offset(0) && first < self.read_to {
+            // A binary export declares no end, so only its offsets show where the next one begins.
+            self.read_to = Offset(0);
+            self.forget_sequences();
         }
         let missing = self.read_to..first.min(self.declared_end);
         self.read_to = self.read_to.max(last.next());
@@ -230,6 +234,12 @@ impl Importer<'_> {
         let last = last.map(|last| last.sequence);
         self.sequences.insert(id.to_owned(), last);
         Ok(last)
+    }
+
+    /// Makes [`Importer::sequence_before`] ask the log again, because another export begins.
+    fn forget_sequences(&mut self) {
+        self.is_later_export = self.expected.is_some();
+        self.sequences.clear();
     }
 
     /// Runs `compare` against the log, and converts a mismatch into a failure. Returns `None` unless `--resume` found
@@ -420,9 +430,10 @@ impl Importer<'_> {
             return Ok(());
         };
         self.prepare_write()?;
-        // After a pause the log may have lost records, and the gap would hide that.
-        if self.unsynced_bytes == 0 {
-            self.check_log_end()?;
+        // During a pause the log may have lost or gained records, and the gap would hide that.
+        if self.unsynced_bytes == 0 && self.check_log_end()? > self.next {
+            let message = format!("another writer has taken offset {}", self.next);
+            return Err(self.with_advice(Error::new(ErrorKind::Conflict, message).into()));
         }
         let to = gap.last.next();
         if let Some(log) = &self.log {
@@ -498,13 +509,14 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Fails if a log that others can change no longer reaches the last imported offset.
-    fn check_log_end(&self) -> Result<(), Failure> {
+    /// Fails if a log that others can change no longer reaches the last imported offset. Returns its next offset.
+    fn check_log_end(&self) -> Result<Offset, Failure> {
         match &self.log {
             Some(log) if !self.target.capabilities().has_files => {
-                self.check_not_lost(log.next_offset().map_err(|it| self.not_appended(it))?)
+                let next = log.next_offset().map_err(|it| self.not_appended(it))?;
+                self.check_not_lost(next).map(|()| next)
             }
-            _ => Ok(()),
+            _ => Ok(self.next),
         }
     }
 
@@ -528,9 +540,8 @@ impl Importer<'_> {
             if self.import.renumber && !continues {
                 self.check_end(&format!("an export before line {}", self.decoder.number))?;
                 (self.read_to, self.declared_end) = (Offset(0), Offset(0));
-                self.is_later_export = self.expected.is_some();
-                self.sequences.clear();
             }
+            self.forget_sequences();
             self.declared_end = self.declared_end.max(end);
         }
         Ok(())

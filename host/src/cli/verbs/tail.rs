@@ -159,12 +159,15 @@ impl Tail {
                 ask_for_checkpoint(target.path());
                 asked = Instant::now();
             }
+            // Keep the offset here, because a subscription may already be past the damage that it reports.
+            let mut next = subscription.offset();
             let mut found = subscription.next_timeout(POLL_INTERVAL);
             // Check the directory explicitly: the engine reports no error while it still has the removed files open.
             check_directory()?;
             let mut records = 0;
             while let Ok(Next::Record(record)) = &found {
                 writer.write(record)?;
+                next = record.offset().next();
                 records += 1;
                 found = match records < RECORDS_UNCHECKED_MAX {
                     true => subscription.next_timeout(Duration::ZERO),
@@ -179,9 +182,8 @@ impl Tail {
                     check_directory()?;
                     if e.kind() == ErrorKind::Corrupt && self.output.skip_damaged {
                         // Copy only the first sound record. The subscription handles outages and cuts after it.
-                        let mut next = subscription.offset();
                         writer.copy(log, &mut next, 1)?;
-                        subscription.seek(next);
+                        subscription.seek(next.max(subscription.offset()));
                         continue;
                     }
                     if e.kind() != ErrorKind::OffsetOutOfRange {

@@ -338,6 +338,7 @@ impl<'a> Appender<'a> {
         if offsets.start < self.end {
             // Go on, and fail at the end: exiting now would also lose the rest of a pipe.
             self.has_lost = true;
+            self.appended.cut(offsets.start);
             self.progress.note(&format!(
                 "the log went back from offset {} to {}, so acknowledged records are missing",
                 self.end, offsets.start

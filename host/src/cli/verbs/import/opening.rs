@@ -30,6 +30,8 @@ impl Importer<'_> {
             log.skip_to_because(first, GapCause::Skipped)?;
         }
         let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
+        // Renumbered records follow whatever other writers have appended by now.
+        let first = if import.renumber { next } else { first };
         if first > next || (first < next && !import.resume) {
             let mut message = format!(
                 "the input begins at {first}, but the next offset of the log in {dir} is {next}; give an input that \
