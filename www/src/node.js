@@ -77,7 +77,7 @@ export class Log extends LogBase {
    * @throws {ProglogError}
    */
   static async import(directory, archive, options = {}) {
-    return openLog(directory, options, (path) => DiskFiles.openImport(path), checkArchive(archive));
+    return openLog(directory, options, (path) => DiskFiles.openImport(path, options.lock ?? true), checkArchive(archive));
   }
 
   /**

@@ -439,6 +439,25 @@ test("TanStack DB: the rows and errors are those of a replaced stream, although 
   await becomes(() => [ann.open(), logged.mock.callCount()], [["new"], 2]);
 });
 
+test("Yjs: the awareness is shared again after a disconnection that changes no status", async () => {
+  const options = { presence: `${server.url}v1/stream/reconnected/presence` };
+  const [ann, bob] = [await openDoc("reconnected", "ann", options), await openDoc("reconnected", "bob", options)];
+  await ann.provider.settled();
+  ann.provider.disconnect();
+  ann.provider.connect();
+  ann.provider.awareness.setLocalState({ name: "back" });
+  await becomes(() => bob.provider.awareness.getStates().get(ann.doc.clientID), { name: "back" });
+});
+
+test("TanStack DB: a copy of a row is stored without the virtual fields", async () => {
+  const { todos, replica } = await openTodos("copied", "ann");
+  await todos.insert(todo(1, "milk")).isPersisted.promise;
+  await todos.insert(todos.toArray.map((row) => ({ ...row, id: 2 }))).isPersisted.promise;
+  await replica.settled();
+  const stored = await fetch(`${server.url}v1/stream/copied?offset=-1`, { headers: { authorization: `Bearer ${admin}` } });
+  assert.deepEqual(await stored.json(), [todo(1, "milk"), todo(2, "milk")]);
+});
+
 test("TanStack DB: a collection stays failed for as long as its stream has a summary", async () => {
   const replica = await Replica.open(`${server.url}v1/stream/summed`, { token: admin, directory: join(scratch.path, "ann"), create: true, revive: true });
   closers.push(() => replica.close());

@@ -141,6 +141,27 @@ parentPort.postMessage(\`\${await log.append("from a thread")}\`);`;
   await once(worker, "message");
 });
 
+test("an import keeps its directory private, follows a link, and obeys `lock`", { skip: IS_WINDOWS && "needs Unix" }, async (t) => {
+  const parent = join(scratch.path, "prepared");
+  const original = await Log.open(join(parent, "original"));
+  await original.append("secret");
+  const archive = await original.export();
+  await original.close();
+  const [directory, link] = [join(parent, "private"), join(parent, "link")];
+  mkdirSync(directory, { mode: 0o700 });
+  fs.symlinkSync(directory, link);
+  const path = process.env["PATH"];
+  t.after(() => (process.env["PATH"] = path));
+  process.env["PATH"] = "/nowhere";
+
+  await assert.rejects(Log.import(link, archive), { kind: "Unsupported" });
+  const copy = await Log.import(link, archive, { lock: false });
+  await copy.close();
+  assert.equal(copy.nextOffset, 1n);
+  assert.equal(fs.statSync(directory).mode & 0o777, 0o700);
+  assert.deepEqual(readdirSync(parent).sort(), ["link", "original", "private"]);
+});
+
 test("without the program flock, perl takes the lock", { skip: !PERL && "needs perl" }, async () => {
   const directory = join(scratch.path, "perl");
   const locked = { kind: "Locked" };

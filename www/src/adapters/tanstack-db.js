@@ -65,7 +65,7 @@ export function proglogCollectionOptions({ replica, parse = (json) => json, onEr
       if (key === "" || (twin !== undefined && collection.has(twin))) {
         throw new ProglogError("InvalidArgument", `invalid key ${JSON.stringify(key)}: keys must differ as texts, and not be empty`);
       }
-      return { key: `${key}`, value: type === "delete" ? undefined : withoutMark(modified) };
+      return { key: `${key}`, value: type === "delete" ? undefined : withoutMark(withoutVirtualFields(modified, id)) };
     });
     await (await replica).appendBatch(records);
     // Wait for the synced rows to load, because TanStack DB drops the optimistic state when this function returns.
@@ -208,6 +208,17 @@ class Rows {
     // Defer `onError`, so that an exception in it does not stop the collection.
     queueMicrotask(() => this.#onError(new ProglogError("InvalidArgument", `the collection leaves out the record ${which}: ${reason}`), entry));
   }
+}
+
+/**
+ * Removes the fields that TanStack DB adds to a row that is read. A copy of such a row has them too.
+ *
+ * @param {any} row
+ * @param {string} collectionId
+ */
+function withoutVirtualFields(row, collectionId) {
+  const { $collectionId, $hasPendingWrites, $key, $origin, ...own } = row;
+  return $collectionId === collectionId && $origin !== undefined ? own : row;
 }
 
 /** Returns a row without `$synced`, which marks pending rows. @param {any} row */

@@ -135,6 +135,8 @@ export class ProglogProvider extends Connector {
   connect() {
     this.#isOnline = true;
     this.#replica?.connect();
+    // The status may not change, as when another tab has kept the replica connected.
+    if (this.synced) this.#openPresence();
   }
 
   /** Stops using the network. Changes are still stored on this device. */
@@ -380,9 +382,7 @@ export class ProglogProvider extends Connector {
     this.#status = status;
     if (state !== "catching-up") this.#wasOffline = state === "offline";
     this.#maintain(this.#hasWritten && before?.state !== "live");
-    if (isLive && this.#isOnline && this.#presenceUrl) {
-      this.#presence ??= new Presence(this.#presenceUrl, this.awareness, this.#access, this.#fail, this.#onPresenceError);
-    }
+    if (isLive) this.#openPresence();
     // The replica was removed, as when the user logs out.
     if (error?.kind === "Closed") this.#closePresence().catch(this.#fail);
     if (error && error.message !== before?.error?.message) this.emit("connection-error", [error]);
@@ -433,6 +433,11 @@ export class ProglogProvider extends Connector {
   async #summarize() {
     const replica = await this.whenLoaded;
     return replica.summarize(({ summary, confirmed }) => summarize(summary, confirmed, this.doc.gc));
+  }
+
+  #openPresence() {
+    if (!this.#isOnline || !this.#presenceUrl || this.#destroyed) return;
+    this.#presence ??= new Presence(this.#presenceUrl, this.awareness, this.#access, this.#fail, this.#onPresenceError);
   }
 
   async #closePresence() {

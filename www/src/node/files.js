@@ -68,17 +68,26 @@ export class DiskFiles {
    * Opens a temporary directory that replaces `directory` when the import is complete.
    *
    * @param {string} directory
+   * @param {boolean} isLocked whether to lock it
    */
-  static openImport(directory) {
-    if (existsSync(directory) && readdirSync(directory).length > 0) {
+  static openImport(directory, isLocked) {
+    const isThere = existsSync(directory);
+    if (isThere && readdirSync(directory).length > 0) {
       throw invalid(`the directory ${directory} is not empty; import into another, or delete it`);
     }
     makeDirectory(dirname(directory));
-    const beside = `${directory}.importing-${crypto.randomUUID()}`;
-    mkdirSync(beside);
-    const files = new DiskFiles(beside, lock(beside));
-    files.#target = directory;
-    return files;
+    const target = isThere ? realpathSync(directory) : directory;
+    const beside = `${target}.importing-${crypto.randomUUID()}`;
+    // A private directory must stay private.
+    mkdirSync(beside, { mode: isThere ? (lstatSync(target).mode & 0o077) | 0o700 : 0o777 });
+    try {
+      const files = new DiskFiles(beside, isLocked ? lock(beside) : undefined);
+      files.#target = target;
+      return files;
+    } catch (error) {
+      removeAll(beside);
+      throw error;
+    }
   }
 
   /**
@@ -153,13 +162,14 @@ export class DiskFiles {
     for (const name of this.#names()) this.#in(name, "r+", fsyncSync);
     syncDirectory(this.#directory);
     const target = this.#target;
+    const isLocked = this.#lock !== undefined;
     // Windows renames no directory with an open file, and replaces no empty one.
     if (IS_WINDOWS) this.#unlock();
     if (IS_WINDOWS && existsSync(target)) rmdirSync(target);
     whileHeld(() => renameSync(this.#directory, target), ["EBUSY", "EPERM"]);
     this.#directory = target;
     this.#target = undefined;
-    this.#lock ??= lock(target);
+    if (isLocked) this.#lock ??= lock(target);
     syncDirectory(dirname(this.#directory));
   }
 

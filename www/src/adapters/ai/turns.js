@@ -183,19 +183,31 @@ export class Turns {
     const isNew = !this.offset && typeof this.history === "function";
     while ((this.offset || isNew) && !this.#records.some((it) => it.type === "remove" && it.version === version)) {
       const { running } = this.recorded;
-      // The id of a new answer is only in its pieces until it ends.
-      const pieces = running && (await this.server.read(`${this.prefix}/${running.turn}`, "-1"));
-      if (running && (running.id === id || pieces?.messages.some((it) => it.messageId === id))) await this.stop(running.turn);
+      if (running && (await this.#hasAnswer(running, id))) await this.stop(running.turn);
       else await this.append([{ type: "remove", id, version }, ...(message ? [/** @type {const} */ ({ type: "message", message })] : [])]);
     }
     if (isNew) await this.announce();
-    for (const { turn } of [...this.recorded.turns.values()].filter((it) => it.id === id)) await this.server.erase(`${this.prefix}/${turn}`);
+    for (const turn of this.recorded.turns.values()) {
+      if (await this.#hasAnswer(turn, id)) await this.server.erase(`${this.prefix}/${turn.turn}`);
+    }
     for await (const { offset, record } of this.#numbered()) {
       if (record.type === "remove" && record.version === version) break;
       if (record.type !== "message" || record.message.id !== id) continue;
       await this.server.request("DELETE", `records/${this.stream}?offset=${offset}`, { allowed: [404, 410] });
     }
     await this.server.eraseExpired(this.prefix);
+  }
+
+  /**
+   * Returns whether a turn's answer has this id. While the turn runs, and after some stops, only its pieces have the id.
+   *
+   * @param {import("./transcript.js").Turn} turn
+   * @param {string} id
+   */
+  async #hasAnswer(turn, id) {
+    if (turn.id !== undefined) return turn.id === id;
+    const pieces = await this.server.read(`${this.prefix}/${turn.turn}`, "-1");
+    return Boolean(pieces?.messages.some((it) => it.messageId === id));
   }
 
   /** Erases all of the chat's streams. */
