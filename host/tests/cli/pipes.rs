@@ -1,9 +1,10 @@
 //! Commands in a pipeline deliver each record promptly and once, or fail. They end when their reader does.
 
 use std::{
-    io::Read,
+    fs::{self, File},
+    io::{self, Read},
     path::Path,
-    process::{Command, Stdio},
+    process::{Child, Command, Stdio},
     thread,
     time::Duration,
 };
@@ -252,4 +253,59 @@ fn a_follower_names_the_damage_that_it_skips() {
         tail.close_stdout();
         assert_eq!(tail.end().2, "proglog: left out record 1, damaged\n");
     }
+}
+
+/// Starts a reader of five segments, and truncates the log to one record while the second fills the reader's pipe.
+fn truncate_under_reader(line: &str, log: &str, stderr: Stdio) -> Child {
+    let lines = format!("a\n{}\nc\nd\ne\n", "b".repeat(2 << 20));
+    printed(
+        command("append --index-bytes-max 12", log),
+        lines.as_bytes(),
+    );
+    let mut reader = command(line, log);
+    let mut reader = reader
+        .stdout(Stdio::piped())
+        .stderr(stderr)
+        .spawn()
+        .unwrap();
+    reader
+        .stdout
+        .as_mut()
+        .unwrap()
+        .read_exact(&mut [0; 1000])
+        .unwrap();
+    printed(command("truncate --after 0", log), b"");
+    reader
+}
+
+#[test]
+fn tail_follows_a_truncation_that_happens_while_it_catches_up() {
+    let root = tempdir().unwrap();
+    let log = format!("{}/log", root.path().display());
+    let [out, errors] = ["out", "errors"].map(|name| root.path().join(name));
+    let stderr = File::create(&errors).unwrap().into();
+    let mut tail = truncate_under_reader("tail --from 0 --follow", &log, stderr);
+    let (mut pipe, mut file) = (tail.stdout.take().unwrap(), File::create(&out).unwrap());
+    thread::spawn(move || io::copy(&mut pipe, &mut file));
+    let ends_with = |path: &Path, end: &str| fs::read_to_string(path).unwrap().ends_with(end);
+    wait_until("tail warns", || ends_with(&errors, "continuing at 1\n"));
+    printed(command("append", &log), b"new\n");
+    wait_until("tail prints the new record", || ends_with(&out, "\nnew\n"));
+    tail.kill().unwrap();
+    tail.wait().unwrap();
+}
+
+#[test]
+fn an_export_fails_if_its_log_is_truncated_and_grows_again() {
+    let root = tempdir().unwrap();
+    let log = format!("{}/log", root.path().display());
+    let export = truncate_under_reader("export", &log, Stdio::piped());
+    printed(
+        command("append --index-bytes-max 12", &log),
+        b"1\n2\n3\n4\n",
+    );
+    let output = export.wait_with_output().unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(3), "{error}");
+    assert!(error.contains("has grown again"), "{error}");
 }

@@ -9,13 +9,13 @@ use std::{
 };
 
 use clap::Args;
-use proglog::{Gap, Location, Offset, Report};
+use proglog::{Gap, Location, Offset, Record, Report};
 use proglog_host::{Engine, ErrorKind};
 use serde_json::json;
 
 use self::output::Output;
 use crate::cli::{
-    exchange::{Encoder, Format, Marker},
+    exchange::{CopiedRecord, Encoder, Format, Marker},
     failure::{Done, Failure},
     offsets::Stretch,
     options::parse_offset,
@@ -135,6 +135,7 @@ impl Export {
         // Catch signals only when writing to a file. A write to a pipe may block, so there a signal must end the process at
         // once.
         let stopped = out.is_file.then(|| Stopped::listen(|| ())).transpose()?;
+        let last = (target.capabilities().has_files && from < end).then(|| Offset(end.0 - 1));
         let mut exporter = Exporter {
             export: self,
             target,
@@ -145,6 +146,7 @@ impl Export {
             gaps: ReadAhead::default(),
             encoder: Encoder::new(self.format, end, effects),
             next: from,
+            original_last: last.and_then(|it| log.read(it).ok()),
             records: 0,
             absent: 0,
             last_remaining: 0,
@@ -195,6 +197,8 @@ struct Exporter<'a> {
     gaps: ReadAhead,
     encoder: Encoder,
     next: Offset,
+    /// For a directory, the last record to export, as it was when the export began.
+    original_last: Option<Record>,
     records: u64,
     /// How many offsets are in gaps.
     absent: u64,
@@ -219,6 +223,7 @@ impl Exporter<'_> {
                         if record.offset() >= end {
                             return Ok(());
                         }
+                        self.check_not_replaced(&record)?;
                         let written = self.encoder.write_record(&mut self.out.writer, &record);
                         written.map_err(|error| self.out.failed(error))?;
                         self.last_remaining = record.batch_remaining();
@@ -244,6 +249,20 @@ impl Exporter<'_> {
             if self.next < end {
                 self.skip(met_damage, end)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Fails if `record` has taken the last record's offset. A scan of a directory continues after a truncation if
+    /// the log has grown again, so the export would mix removed records with new ones.
+    fn check_not_replaced(&self, record: &Record) -> Result<(), Failure> {
+        if let Some(last) = &self.original_last
+            && last.offset() == record.offset()
+            && CopiedRecord::from(last).difference(record).is_some()
+        {
+            return Err(Failure::out_of_range(
+                "the log was truncated and has grown again during the export; export it again",
+            ));
         }
         Ok(())
     }

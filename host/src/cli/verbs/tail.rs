@@ -128,6 +128,10 @@ impl Tail {
             target.note_streams();
         }
         if self.follow {
+            // The scan may have ended at a truncation, which a new subscription would not report.
+            if target.capabilities().has_files && next > log.next_offset()? {
+                next = resume_offset(&*log, next)?;
+            }
             self.follow(target, &*log, next, &mut writer, directory)?;
         }
         log.close()?;
