@@ -8,7 +8,7 @@ use std::{
 };
 
 use axum::http::StatusCode;
-use proglog::Options;
+use proglog::{Log, Options};
 use proglog_host::{
     EngineKind, StreamLimits, Streams, Token, Tokens,
     http::{Guards, HttpOptions, app_with_streams},
@@ -17,6 +17,7 @@ use serde_json::json;
 use tempfile::{TempDir, tempdir};
 
 use crate::program::{failed, printed, proglog};
+use crate::served::Site;
 use crate::server::{Server, request};
 
 /// The rights that a token can have to the logs of these tests.
@@ -329,6 +330,23 @@ fn a_changed_tokens_file_is_told_once_and_its_valid_lines_count() {
     write(server.directory.path(), &[]);
     assert!(reload().ends_with("again; valid tokens: 0"));
     assert_eq!(status("read"), StatusCode::UNAUTHORIZED);
+}
+
+#[test]
+fn a_storage_failure_is_reported_if_the_request_has_a_token() {
+    let root = tempdir().unwrap();
+    write(root.path(), &[token("admin", &["*"])]);
+    let file = root.path().join("tokens");
+    let mut site = Site::of("native", &["--tokens", file.to_str().unwrap()], root);
+    let bearer = [("authorization", "Bearer admin")];
+    site.create("a", &bearer, "1");
+    site.stop();
+    let _other_writer = Log::open(site.file("a", ""), Options::new()).unwrap();
+    site.start();
+
+    assert_eq!(site.send("POST /v1/stream/a", &bearer, "2").status(), 503);
+    let health = site.ok("GET /healthz", "");
+    assert_eq!(health["conditions"], json!(["storage_failing"]));
 }
 
 #[test]

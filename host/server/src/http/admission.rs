@@ -8,7 +8,7 @@ use std::{
 
 use axum::{
     body::{Body, HttpBody},
-    http::{HeaderValue, StatusCode, Version, header},
+    http::{HeaderValue, Version, header},
     response::{IntoResponse, Response},
 };
 use futures_util::{FutureExt, stream};
@@ -20,6 +20,7 @@ use super::{
     upload::discard,
 };
 use crate::{
+    ServerError,
     limits::{
         budget::BUDGET,
         tenant::{self, Room},
@@ -44,10 +45,12 @@ pub(super) fn admit(call: Call, handler: impl FnOnce(Call) -> Answer) -> Answer 
     match tenant.admit(room) {
         Ok(admission) => {
             let is_crowded = admission.is_crowded;
-            let answer = handler(call).map(move |answer| {
-                let response = answer.into_response();
-                let is_refused = response.status() == StatusCode::TOO_MANY_REQUESTS;
-                Ok(keep_admitted(close_if(is_refused && is_crowded, response)))
+            let answer = handler(call).map(move |answer| match answer {
+                Err(error @ ServerError::TooManyRequests { .. }) => {
+                    Ok(close_if(is_crowded, error.into_response()))
+                }
+                // Leave other errors to the route, which reports storage failures and waits for removals.
+                answer => answer.map(keep_admitted),
             });
             Box::pin(tenant::scope(Some(admission), answer))
         }
