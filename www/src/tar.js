@@ -64,6 +64,9 @@ export async function filesOf(archive) {
   if (![...files.keys()].some((name) => /^\d+\.store$/.test(name))) {
     throw new ProglogError("Corrupt", "there is no log in the archive: it has no file such as 0.store; make an archive of a log's directory");
   }
+  if (files.has("proglog.unfinished")) {
+    throw new ProglogError("Corrupt", "the archive has an unfinished copy of a log; finish the copy, and make a new archive");
+  }
   return files;
 }
 

@@ -141,6 +141,15 @@ parentPort.postMessage(\`\${await log.append("from a thread")}\`);`;
   await once(worker, "message");
 });
 
+test("an archive of an unfinished copy is refused", async () => {
+  const directory = join(scratch.path, "half");
+  const log = await Log.open(directory);
+  await log.append("one");
+  writeFileSync(join(directory, "proglog.unfinished"), "");
+  await assert.rejects(Log.import(`${directory}-copy`, await log.export()), { kind: "Corrupt", message: /unfinished copy/ });
+  await log.close();
+});
+
 test("an import keeps its directory private, follows a link, and obeys `lock`", { skip: IS_WINDOWS && "needs Unix" }, async (t) => {
   const parent = join(scratch.path, "prepared");
   const original = await Log.open(join(parent, "original"));

@@ -788,13 +788,15 @@ test("the manual's routes for Next.js work, and so does its code for the app's d
 test("without a history, removing a running answer erases its pieces", async () => {
   const answers = new Answers({ url: server.url, token: admin });
   const who = { user: "ann", chat: "removed without a history" };
-  const endless = new ReadableStream({ start: (chunks) => chunks.enqueue({ type: "start", messageId: "unwanted" }) });
+  const { readable, writable } = new TransformStream();
+  const model = writable.getWriter();
+  void model.write({ type: "start", messageId: "unwanted" });
   let written;
-  const response = await answers.write({ ...who, messages: [question("a")], waitUntil: (it) => (written = it) }, () => endless);
+  const response = await answers.write({ ...who, messages: [question("a")], waitUntil: (it) => (written = it) }, () => readable);
   const { url } = await response.json();
   const read = () => fetch(`${url}?offset=-1`, { headers: { authorization: `Bearer ${admin}` } });
   await until(async () => (await (await read()).text()).includes("unwanted"));
   await answers.remove({ ...who, id: "unwanted" });
   assert.equal((await read()).status, 404);
-  await written;
+  await Promise.allSettled([model.close(), written]);
 });
