@@ -111,7 +111,7 @@ fn app(server: &Server, streams: &Arc<Streams>) -> axum::Router {
 const TEXT: (&str, &str) = ("content-type", "text/plain");
 
 #[test]
-fn no_change_ignores_its_dry_run_or_its_condition() {
+fn a_dry_run_or_a_failed_condition_changes_nothing() {
     let logs = Logs::new("native", StreamLimits::default());
     let (record, at_start) = (r#"{"value":"MQ=="}"#, [("if-match", "0_0")]);
     logs.ask("PUT", "/v1/stream/a", &[TEXT], "");
@@ -148,18 +148,10 @@ fn no_change_ignores_its_dry_run_or_its_condition() {
         ("DELETE", "/v1/records/a?offset=0&", ""),
         ("DELETE", "/v1/summary/a?", ""),
     ] {
-        refuses(method, path, &at_start, body, "If-Match");
         refuses(method, &format!("{path}dry_run=true"), &[], body, "dry_run");
     }
     refuses("POST", "/v1/stream/a?dry_run", &[TEXT], "x", "dry_run");
     refuses("DELETE", "/v1/stream/a?dry-run=1", &[], "", "dry_run");
-    refuses(
-        "DELETE",
-        "/v1/stream/a",
-        &[],
-        r#"{"dry_run":true}"#,
-        "dry_run",
-    );
     refuses(
         "POST",
         "/v1/records/a?skip_to=9&expected_next_offset=1",

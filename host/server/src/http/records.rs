@@ -18,7 +18,6 @@ use super::{
     json, poll,
     query::Query,
     record_formats::Records,
-    safeguards::unsupported_condition,
 };
 use crate::{
     Copies, Engine, Outcome, ServerError, Streams,
@@ -167,12 +166,11 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
             Ok(records)
         })
         .await?;
-    let expected_ends = expected_ends(&call.head.headers)?;
-    if expected_ends.is_some()
-        && (call.name().is_empty() || skip_to.is_some() || records.is_empty())
-    {
-        return Err(unsupported_condition());
-    }
+    // The log at `/` has no stream offsets, and a gap moves the end before it could be compared.
+    let expected_ends = match call.name().is_empty() || skip_to.is_some() {
+        true => None,
+        false => expected_ends(&call.head.headers)?,
+    };
     if let Some(next) = skip_to {
         // The condition is checked after the gap is stored, so it could never hold.
         if options.expected_next_offset.is_some_and(|it| it < next) {

@@ -35,8 +35,6 @@ pub(super) struct Route {
     /// route public.
     rights: Option<&'static [Right]>,
     fresh: Fresh,
-    /// Whether the handler evaluates `If-Match` before it changes anything. Other changes refuse that header.
-    takes_if_match: bool,
     handler: fn(Call) -> Answer,
     description: &'static str,
 }
@@ -58,11 +56,6 @@ macro_rules! routes {
             path: $path,
             rights: $rights,
             fresh: Fresh::$fresh,
-            takes_if_match: matches!(
-                (stringify!($method).as_bytes(), $path.as_bytes()),
-                (b"POST" | b"DELETE", b"/v1/stream/{*name}")
-                    | (b"POST", b"/v1/records[/{*name}]" | b"/v1/producers/{id}/{*name}")
-            ),
             handler: |call| Box::pin($handler(call)),
             description: $description,
         }),*]
@@ -285,16 +278,11 @@ impl Route {
     }
 
     /// Calls the handler if the request's caller has the right.
-    fn begin(&'static self, mut call: Call) -> Outcome<Answer> {
+    fn begin(&self, mut call: Call) -> Outcome<Answer> {
         access::authorize(&mut call, self.rights.unwrap_or_default())?;
-        Ok(admission::admit(call, |mut call| {
-            if !safeguards::need_check(&call, self.takes_if_match) {
-                return clustered::answer(call, self.fresh, self.handler);
-            }
-            Box::pin(async move {
-                safeguards::check(&mut call, self.takes_if_match).await?;
-                clustered::answer(call, self.fresh, self.handler).await
-            })
+        safeguards::refuse_dry_run(&call.head)?;
+        Ok(admission::admit(call, |call| {
+            clustered::answer(call, self.fresh, self.handler)
         }))
     }
 

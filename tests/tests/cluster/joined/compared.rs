@@ -252,11 +252,7 @@ fn request(rng: &mut Rng, step: usize) -> Request {
             maybe(3, "if-match", "{end}");
             body = frames(offset..offset + sequence);
             match &*log {
-                "" => {
-                    // The log at `/` refuses `If-Match`.
-                    headers.clear();
-                    SHIPMENT.to_owned()
-                }
+                "" => SHIPMENT.to_owned(),
                 _ => format!("POST /v1/producers/ZA/{stream}"),
             }
         }
