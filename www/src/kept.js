@@ -22,16 +22,25 @@ const KINDS = /** @type {const} */ (["left", "kept"]);
  * @param {string} name of the log
  * @param {string} id the tab's id, which also names its lock
  * @param {AppendCall[]} appends
+ * @returns {boolean} false if the earlier ones stay
  */
 export function keep(name, id, appends) {
   const bytes = appends.reduce((sum, { entries }) => sum + entries.length, 0);
   const key = scope(name, KINDS[0], id);
+  if (bytes > BYTES_MAX) return false;
   try {
     if (appends.length === 0) localStorage.removeItem(key);
-    else if (bytes <= BYTES_MAX) localStorage.setItem(key, JSON.stringify(appends, toText));
+    else localStorage.setItem(key, JSON.stringify(appends, toText));
+    return true;
   } catch {
     // The browser allows no localStorage, or it is full. The worker may still append the records.
+    return false;
   }
+}
+
+/** Returns whether a tab's saved appends still wait for another page. @param {string} name @param {string} id */
+export function isStillKept(name, id) {
+  return keptKeys(name).includes(scope(name, KINDS[0], id));
 }
 
 /** Returns whether a localStorage key holds saved appends. @param {string} name @param {string | null} key */

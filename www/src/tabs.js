@@ -8,7 +8,7 @@
 
 import { alone } from "./alone.js";
 import { ProglogError, receiveError } from "./error.js";
-import { appendKept, isKept, keep } from "./kept.js";
+import { appendKept, isKept, isStillKept, keep } from "./kept.js";
 import { KnownOffsets } from "./known_offsets.js";
 import { hold, newId, scope } from "./scope.js";
 import { isHidden } from "./visibility.js";
@@ -101,6 +101,8 @@ export class Tab extends KnownOffsets {
   #isWatching = false;
   /** The tab's id at "pagehide". Empty unless the page is closing. */
   #leavingId = "";
+  /** The appends that were saved since "pagehide". @type {import("./appended.js").AppendCall[]} */
+  #kept = [];
   #sender = newId();
   /** The reusable buffer for large batches. Its length is 0 while it is transferred to the worker. */
   #handed = new ArrayBuffer(0);
@@ -228,8 +230,22 @@ export class Tab extends KnownOffsets {
   /** If the page is closing, saves its unanswered appends for another page to retry. */
   keep() {
     if (!this.#leavingId) return;
+    if (this.connection.aborted) this.#markKept();
     const { nextOffset } = this.offsets;
-    keep(this.name, this.#leavingId, Array.from(this.unanswered, (append) => ({ sentAt: nextOffset, ...append })));
+    const appends = [...this.unanswered];
+    const retries = appends.map((append) => ({ sentAt: nextOffset, ...append }));
+    if (keep(this.name, this.#leavingId, retries)) this.#kept = appends;
+  }
+
+  /** Marks saved appends as retries, because another page may store them while this one is in the back/forward cache. */
+  #markKept() {
+    const wereStored = this.#kept.length > 0 && !isStillKept(this.name, this.#leavingId);
+    for (const append of this.#kept) {
+      // A retry without a producer is found by its content, so a needless mark could drop one of two equal records.
+      if (!append.producer && !wereStored) continue;
+      append.sentAt ??= this.offsets.nextOffset;
+      append.sender ??= this.#sender;
+    }
   }
 
   /** Disconnects from the log permanently. @param {ProglogError} [reason] rejects all waiting and later calls */
@@ -259,7 +275,9 @@ export class Tab extends KnownOffsets {
     // first, but is short so that newer records do not get ahead.
     addEventListener("storage", ({ key, newValue }) => newValue && isKept(this.name, key) && setTimeout(appendKept, KEPT_AFTER_MS, this), { signal });
     const comeBack = () => {
-      if (this.connection.aborted) void this.#connect().catch((error) => this.end(error));
+      if (!this.connection.aborted) return;
+      this.#markKept();
+      void this.#connect().catch((error) => this.end(error));
     };
     document.addEventListener("visibilitychange", () => this.#show(), { signal });
     // Save again on this later event, because Firefox may abort a closing tab's "pagehide" listener.
@@ -278,9 +296,10 @@ export class Tab extends KnownOffsets {
     addEventListener(
       "pageshow",
       (event) => {
+        if (isCached(event)) comeBack();
         keep(this.name, this.#leavingId, []);
         this.#leavingId = "";
-        if (isCached(event)) comeBack();
+        this.#kept = [];
       },
       { signal },
     );

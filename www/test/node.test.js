@@ -171,6 +171,19 @@ test("an import keeps its directory private, follows a link, and obeys `lock`", 
   assert.deepEqual(readdirSync(parent).sort(), ["link", "original", "private"]);
 });
 
+test("new and rewritten files are as private as the log's stores", { skip: IS_WINDOWS && "needs Unix" }, async () => {
+  const directory = join(scratch.path, "modes");
+  const paths = () => readdirSync(directory).map((name) => join(directory, name));
+  const log = await Log.open(directory);
+  await log.appendBatch(["one", "two", "three", "four"]);
+  for (const path of paths()) fs.chmodSync(path, 0o600);
+  for (const change of [() => log.redact(1n), () => log.truncateAfter(2n), () => log.reset()]) {
+    await change();
+    for (const path of paths()) assert.equal(fs.statSync(path).mode & 0o777, 0o600, `${path} after ${change}`);
+  }
+  await log.close();
+});
+
 test("without the program flock, perl takes the lock", { skip: !PERL && "needs perl" }, async () => {
   const directory = join(scratch.path, "perl");
   const locked = { kind: "Locked" };

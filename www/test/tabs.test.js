@@ -446,3 +446,26 @@ test("an append goes on where a worker died with records that were only buffered
   });
   assert.deepEqual((await values(page))[offset], "in flight");
 });
+
+for (const isShared of [true, false]) {
+  test(`a page that returns from the back/forward cache does not repeat what the next page has appended for it (${isShared ? "with" : "without"} a producer)`, async () => {
+    const page = await site.newPage();
+    const offsets = await page.evaluate(async (isShared) => {
+      const name = `cached ${isShared}`;
+      const send = (/** @type {string} */ type) => dispatchEvent(new PageTransitionEvent(type, { persisted: true }));
+      const log = await proglog.Log.open(name);
+      Object.assign(globalThis, { log });
+      // Records get a producer once the page has given up its worker.
+      if (isShared) send("pagehide");
+      const appended = Promise.all([log.append("one"), log.append("two")]);
+      if (!isShared) send("pagehide");
+      const next = await proglog.Log.open(name);
+      await next.append("next");
+      await next.close();
+      send("pageshow");
+      return appended;
+    }, isShared);
+    assert.deepEqual(await values(page), ["one", "two", "next"]);
+    assert.deepEqual(offsets, [0n, 1n]);
+  });
+}

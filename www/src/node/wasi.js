@@ -194,9 +194,20 @@ export class Wasi {
       (how & O_TRUNCATE ? constants.O_TRUNC : 0) |
       (constants.O_NOFOLLOW ?? 0);
     const isNew = (how & O_CREATE) !== 0 && !exists(name);
-    const own = whileHeld(() => openSync(name, flags | (isNew ? constants.O_CREAT : 0), 0o644));
+    const mode = isNew ? this.#modeIn(dirname(name)) : undefined;
+    const own = whileHeld(() => openSync(name, flags | (isNew ? constants.O_CREAT : 0), mode));
     if (isNew) syncDirectory(dirname(name));
     return this.#add({ fd: own, path: name, at: 0 }, opened);
+  }
+
+  /** Returns the mode of a log's new file, which is as private as the log's open stores. @param {string} directory */
+  #modeIn(directory) {
+    let mode = 0o644;
+    for (const file of this.#files.values()) {
+      const isStore = typeof file === "object" && file.path.endsWith(".store") && dirname(file.path) === directory;
+      if (isStore) mode &= fstatSync(file.fd).mode;
+    }
+    return mode | 0o600;
   }
 
   /**
