@@ -13,6 +13,7 @@ import { createCollection, createLiveQueryCollection, createTransaction, eq } fr
 import { Device, Replica } from "proglog/replica";
 import * as Y from "yjs";
 
+import { createStore } from "../src/adapters/react.js";
 import { proglogCollectionOptions } from "../src/adapters/tanstack-db.js";
 import { merge } from "../src/adapters/updates.js";
 import { ProglogProvider } from "../src/adapters/yjs.js";
@@ -447,6 +448,31 @@ test("Yjs: the awareness is shared again after a disconnection that changes no s
   ann.provider.connect();
   ann.provider.awareness.setLocalState({ name: "back" });
   await becomes(() => bob.provider.awareness.getStates().get(ann.doc.clientID), { name: "back" });
+});
+
+test("Yjs: with `revive`, the awareness is shared again after its stream was deleted", async () => {
+  const options = { presence: `${server.url}v1/stream/revived/presence`, revive: true };
+  for (const name of ["before", "after"]) {
+    const [ann, bob] = [await openDoc("revived", "ann", options), await openDoc("revived", "bob", options)];
+    ann.provider.awareness.setLocalState({ name });
+    await becomes(() => bob.provider.awareness.getStates().get(ann.doc.clientID), { name });
+    for (const { provider } of [ann, bob]) await provider.destroy();
+    await request("DELETE", "stream/revived/presence");
+  }
+});
+
+test("React: each store that cannot read the summary has the error", async (t) => {
+  t.mock.method(console, "error", () => {});
+  const replica = await Replica.open(`${server.url}v1/stream/two-stores`, { token: admin, directory: join(scratch.path, "ann"), create: true });
+  closers.push(() => replica.close());
+  await replica.append("click");
+  await replica.settled();
+  await replica.summarize(() => "summary");
+  for (let n = 0; n < 2; n++) {
+    const store = createStore(replica, (count) => count + 1, 0);
+    store.subscribe(() => {});
+    await becomes(() => /fromSummary/.test(`${store.getSnapshot().status.error}`), true);
+  }
 });
 
 test("TanStack DB: a copy of a row is stored without the virtual fields", async () => {

@@ -12,6 +12,7 @@ import { openStorage } from "../src/node/hub.js";
 import { Device, Replica } from "../src/node/replica.js";
 import { Hub } from "../src/replica/hub.js";
 import { OwnLog } from "../src/replica/logs.js";
+import { MemoryDirectory } from "../src/replica/memory.js";
 import { targetOf } from "../src/replica/options.js";
 import { Reach } from "../src/replica/reach.js";
 import { NEEDS_EARLIER, extractEarlier } from "./earlier.js";
@@ -622,4 +623,41 @@ test("a server counts as reachable if only the last of many streams gets a token
   reach.doubt(urlOf("probed/first"), new ProglogError("Unavailable", "no token"));
   await until(() => !reach.error);
   assert.deepEqual(token.mock.calls.map((call) => call.arguments[0]), urls);
+});
+
+test("probes slow down if very many streams get no token", async (t) => {
+  intercept(t, () => new Response(null, { status: 401 }));
+  const urls = Array.from({ length: 33 }, (_, n) => urlOf(`spaced/${n}`));
+  const token = t.mock.fn(async () => Promise.reject(new Error("status 500")));
+  const reach = new Reach(() => urls, token, () => {});
+  t.after(() => reach.end());
+  const startMs = performance.now();
+  reach.doubt(urlOf("spaced/first"), new ProglogError("Unavailable", "no token"));
+  await until(() => token.mock.callCount() >= urls.length);
+  assert.ok(performance.now() - startMs > 400);
+});
+
+test("closing a device starts no probe for a replica that was still sending", async (t) => {
+  goOffline(t);
+  for (const stream of ["closing/failing", "closing/slow"]) {
+    const replica = await open(stream, "closing");
+    await replica.append("saved");
+    await replica.close();
+  }
+  const token = (/** @type {string} */ url) => (url.endsWith("failing") ? Promise.reject(new Error("status 403")) : new Promise(() => {}));
+  const device = await keeping("closing", { keep: [], token });
+  await until(() => device.status.error);
+  const probe = t.mock.method(Reach.prototype, "probeNow", () => {});
+  await device.close();
+  assert.equal(probe.mock.callCount(), 0);
+});
+
+test("a log that is removed from memory no longer counts against the quota", async () => {
+  const home = /** @type {any} */ (new MemoryDirectory());
+  for (const name of ["removed", "kept"]) {
+    const log = await home.getDirectoryHandle(name, { create: true });
+    (await log.getFileHandle("0", { create: true })).truncate(1000);
+  }
+  await home.removeEntry("removed");
+  assert.equal(MemoryDirectory.estimate().usage, 1000);
 });

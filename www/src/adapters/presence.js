@@ -50,7 +50,7 @@ export class Presence {
   /**
    * @param {string} url
    * @param {Awareness} awareness
-   * @param {Pick<Options, "token" | "user" | "directory" | "memory">} access
+   * @param {Pick<Options, "token" | "user" | "directory" | "memory" | "revive">} access
    * @param {(error: unknown) => void} onError
    * @param {(error: Error) => void} onConnectionError
    */
@@ -74,7 +74,7 @@ export class Presence {
     await (await this.#opened)?.close();
   }
 
-  /** @param {Pick<Options, "token" | "user" | "directory" | "memory">} access */
+  /** @param {Pick<Options, "token" | "user" | "directory" | "memory" | "revive">} access */
   async #open(access) {
     const replica = await Replica.open(this.#url, { ...access, type: TYPE, create: RETENTION });
     let last = -1n;

@@ -52,6 +52,8 @@ export function createStore(replica, reduce, initial, options = {}) {
     if (stops !== own) return;
     own.push(opened.onStatus(() => update({ status: opened.status })));
     own.push(opened.watch(reduce, initial, (state) => update({ state, status: opened.status, isLoaded: true }), options));
+    // If another watch has failed to read the summary, this one will neither render nor change the status.
+    if (opened.status.error) update({ status: opened.status });
     // `watch` may have triggered a render that unmounted the last subscriber.
     if (stops !== own) for (const stop of own) stop();
   }

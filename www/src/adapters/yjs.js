@@ -66,6 +66,7 @@ export class ProglogProvider extends Connector {
   #url;
   #presenceUrl;
   #access;
+  #revives;
   #isOnline;
   #ownsAwareness;
   /** Set once the document is loaded. @type {Replica | undefined} */
@@ -116,6 +117,7 @@ export class ProglogProvider extends Connector {
     const withoutQuery = this.#url.replace(/[?#].*/s, "");
     this.#presenceUrl = presence ?? `${withoutQuery}/presence`;
     this.#access = Object.fromEntries(Object.entries(options).filter(([name]) => ["token", ...HOME_OPTIONS].includes(name)));
+    this.#revives = options.revive;
     this.#isOnline = options.online ?? true;
     this.#ownsAwareness = !awareness;
     this.#hasSummaries = summaries;
@@ -437,7 +439,8 @@ export class ProglogProvider extends Connector {
 
   #openPresence() {
     if (!this.#isOnline || !this.#presenceUrl || this.#destroyed) return;
-    this.#presence ??= new Presence(this.#presenceUrl, this.awareness, this.#access, this.#fail, this.#onPresenceError);
+    const options = this.#revives ? { ...this.#access, revive: true } : this.#access;
+    this.#presence ??= new Presence(this.#presenceUrl, this.awareness, options, this.#fail, this.#onPresenceError);
   }
 
   async #closePresence() {

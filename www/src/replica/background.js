@@ -121,6 +121,8 @@ export class Background {
 
   /** Resolves when the drains have ended. Call `start` no more. */
   end() {
+    // Otherwise an ending drain would queue its replica again, and that can start a probe.
+    this.#needs.clear();
     for (const { timer } of this.#failures.values()) clearTimeout(timer);
     for (const { reach, batching } of this.#servers.values()) reach.end(), batching?.abort();
     this.#room.allows(false);

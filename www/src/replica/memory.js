@@ -2,7 +2,7 @@
 
 /** A device's downloads stop short of this size. */
 const QUOTA_BYTES = 128 << 20;
-/** The size of all files, including removed ones. */
+/** The size of all files. */
 let usage = 0;
 
 export class MemoryDirectory {
@@ -25,7 +25,13 @@ export class MemoryDirectory {
 
   /** @param {string} name */
   async removeEntry(name) {
+    usage -= this.#entries.get(name)?.size ?? 0;
     this.#entries.delete(name);
+  }
+
+  /** The size of all files below this directory. @returns {number} */
+  get size() {
+    return [...this.#entries.values()].reduce((sum, { size }) => sum + size, 0);
   }
 
   keys() {

@@ -9,6 +9,9 @@ import { STREAMS } from "./options.js";
 /** @typedef {import("../error.js").ProglogError} ProglogError */
 
 const ANSWERED_MS_MAX = 20_000;
+/** If more streams than this get no token, the backend that issues them may be down, so further probes are spaced out. */
+const QUICK_PROBES_MAX = 32;
+const PROBE_PAUSE_MS = 500;
 
 export class Reach {
   /** Set until the server has answered again. @type {ProglogError | undefined} */
@@ -70,7 +73,10 @@ export class Reach {
       const isServerUp = answer && !isTemporary(answer.status);
       if (isServerUp && !hasTokenFailed) break;
       if (answer) this.#suspects.add(url);
-      if (isServerUp && !this.#hasOnlySuspects) continue;
+      if (isServerUp && !this.#hasOnlySuspects) {
+        if (this.#suspects.size > QUICK_PROBES_MAX) await pause(PROBE_PAUSE_MS, ended);
+        continue;
+      }
       await pause(Math.max(varied(retryMs(failures++)), answer?.waitMs ?? 0), ended);
     }
     if (ended.aborted) return;
