@@ -8,6 +8,7 @@ mod lazy_log;
 mod losses;
 mod mark;
 mod redactions;
+mod warnings;
 
 use std::{
     borrow::Cow,
@@ -85,6 +86,8 @@ pub struct Mirror {
     removed: BTreeMap<String, StreamId>,
     /// The names of the streams that have vanished from the original. Their copies stay.
     lost: BTreeSet<String>,
+    /// The names of the streams that only the copy has. `None` until its streams are listed.
+    only_in_copy: Option<BTreeSet<String>>,
     progress: Mirrored,
     /// Set while [`Mirror::follow`] is subscribed to the original's change notifications.
     changes: Option<Changes>,
@@ -136,6 +139,8 @@ struct Pair {
     /// This log's share of [`Mirrored::lag`].
     lag: u64,
     keys: LiveKeys,
+    /// This log's share of [`Mirror::warnings`], without the copy's name.
+    warnings: BTreeSet<&'static str>,
     /// The metadata files as they were last copied.
     files: BTreeMap<&'static str, Vec<u8>>,
     /// The copy's summary.
@@ -159,6 +164,7 @@ impl Mirror {
             pairs: BTreeMap::new(),
             removed: BTreeMap::new(),
             lost: BTreeSet::new(),
+            only_in_copy: None,
             progress: Mirrored::default(),
             changes: None,
             is_marked: None,
@@ -195,6 +201,7 @@ impl Mirror {
     /// error of [`Mirror::skipped`] after copying all other streams.
     pub fn catch_up(&mut self, go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>) -> Result<()> {
         // Another program may have changed the copy, so compare its metadata again.
+        self.only_in_copy.take_if(|it| !it.is_empty());
         let mut replaced = Vec::new();
         for (stream, pair) in &mut self.pairs {
             pair.files.clear();
@@ -306,6 +313,9 @@ impl Mirror {
         go_on: &mut GoOn<'_>,
     ) -> Result<ControlFlow<()>> {
         self.find_logs(None)?;
+        if self.only_in_copy.is_none() {
+            self.survey_destination();
+        }
         if let Some(own) = self.pairs.get_mut(&None).filter(|it| it.target.is_some()) {
             // Lock the copy, now that all its logs have passed their checks.
             own.open_copy()?;
@@ -423,7 +433,13 @@ impl Mirror {
         let gone = gone.filter_map(|it| it.0.clone()).collect();
         self.note_gone(&gone)?;
         for stream in gone {
-            self.pairs.remove(&Some(stream));
+            let name = stream.0.clone();
+            if let Some(pair) = self.pairs.remove(&Some(stream))
+                && pair.target.is_some()
+                && let Some(names) = &mut self.only_in_copy
+            {
+                names.insert(name);
+            }
         }
         for (stream, (from, to)) in found {
             if let Some((name, id)) = &stream
@@ -432,6 +448,9 @@ impl Mirror {
                 && (self.removed.get(name) == Some(&old) || self.erased.contains_key(&old))
             {
                 to.backend.discard(old)?;
+            }
+            if let (Some((name, _)), Some(names)) = (&stream, &mut self.only_in_copy) {
+                names.remove(name);
             }
             let id = stream.as_ref().map(|(_, id)| *id);
             let modified = modified(&from);
@@ -533,6 +552,7 @@ impl Pair {
             is_related: id.is_some(),
             lag: 0,
             keys: LiveKeys::default(),
+            warnings: BTreeSet::new(),
             files: BTreeMap::new(),
             summary: None,
             is_summary_lost: false,

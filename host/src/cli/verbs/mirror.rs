@@ -2,6 +2,7 @@
 
 use std::{
     cell::Cell,
+    collections::BTreeSet,
     ops::ControlFlow,
     path::PathBuf,
     thread,
@@ -32,7 +33,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// it prints its progress and lag on standard error every two seconds.
 ///
 /// Records and streams that are removed from the original after they were copied stay in the copy. Redactions are
-/// repeated there; a copy on NATS cannot do that, so the command prints a warning.
+/// repeated there, except on NATS and in the copies of deleted streams; the command warns of both.
 /// If the copy is not a prefix of the original, the exit code is 6.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("direction").required(true)), after_help = "\
@@ -74,10 +75,10 @@ impl Mirror {
         let mut mirror = self.open()?;
         let stopped = Stopped::listen(|| ())?;
         let mut reported = (Instant::now(), None);
-        let left_out = Cell::new(0);
+        let (left_out, warned) = (Cell::new(0), Cell::new(0));
         let mut report = |progress: Mirrored| {
             if reported.0.elapsed() >= REPORT_INTERVAL && reported.1 != Some(progress) {
-                note(&describe(progress, left_out.get()));
+                note(&describe(progress, left_out.get(), warned.get()));
                 reported = (Instant::now(), Some(progress));
             }
             match stopped.exit() {
@@ -85,7 +86,7 @@ impl Mirror {
                 _ => ControlFlow::Continue(()),
             }
         };
-        let (mut is_failing, mut noted) = (false, Vec::new());
+        let (mut is_failing, mut noted) = (false, BTreeSet::new());
         loop {
             let is_last = !self.follow || stopped.exit().is_some();
             let copied = match is_last {
@@ -93,14 +94,14 @@ impl Mirror {
                 false => mirror.follow(&mut report),
             };
             let skipped = Vec::from_iter(mirror.skipped().map(ToString::to_string));
-            skipped
-                .iter()
-                .filter(|it| !noted.contains(*it))
-                .for_each(|it| note(it));
+            let warnings = mirror.warnings();
+            warned.set(warnings.len() as u64);
+            let notes = BTreeSet::from_iter(skipped.iter().cloned().chain(warnings));
+            notes.difference(&noted).for_each(|it| note(it));
             let copied =
                 copied.or_else(|it| skipped.contains(&it.to_string()).then_some(()).ok_or(it));
             left_out.set(skipped.len() as u64);
-            noted = skipped;
+            noted = notes;
             match copied {
                 Ok(()) if is_last => break,
                 Ok(()) => {
@@ -127,10 +128,10 @@ impl Mirror {
         print_result(
             self.json,
             &mirror.progress(),
-            &describe(mirror.progress(), left_out.get()),
+            &describe(mirror.progress(), left_out.get(), warned.get()),
         )?;
         let interrupted = stopped.exit().filter(|_| !self.follow);
-        Ok(interrupted.unwrap_or(exit_code(!noted.is_empty())))
+        Ok(interrupted.unwrap_or(exit_code(left_out.get() > 0)))
     }
 
     fn open(&self) -> Result<proglog_host::Mirror, Failure> {
@@ -161,9 +162,10 @@ impl Mirror {
     }
 }
 
-fn describe(progress: Mirrored, left_out: u64) -> String {
+fn describe(progress: Mirrored, left_out: u64, warnings: u64) -> String {
     let lag = match progress.lag {
         0 if left_out > 0 => format!("{} left out", count(left_out, "stream")),
+        0 if warnings > 0 => format!("caught up, with {}", count(warnings, "warning")),
         0 => "up to date".to_owned(),
         lag => format!("{} behind", count(lag, "offset")),
     };

@@ -15,7 +15,7 @@ use proglog_host::{ErrorKind, Home, Mirror, Mode};
 use proglog_tests::{program::proglog, seeds};
 use tempfile::tempdir;
 
-use super::removals::{DROP_TOMBSTONES, catch_up, keyed, local, records};
+use super::removals::{DROP_TOMBSTONES, catch_up, keyed, local, records, warns_of_keys};
 use crate::store::{Store, on_each_store, serve};
 
 on_each_store!(plain: a_copy_matches_its_original);
@@ -91,20 +91,25 @@ fn run(from: Side<'_>, to: Side<'_>, rng: &mut Rng) {
         if !is_cut && step < STEPS && rng.u8(..10) > 0 {
             continue;
         }
+        let mut has_warned = false;
         if rng.bool() {
             println!("interrupt and restart the mirror");
             let _ = mirror.catch_up(&mut |_| ControlFlow::Break(()));
+            has_warned = warns_of_keys(&mirror);
             mirror = open(&copy);
         }
         let living = Vec::from_iter((0..NAMES.len()).filter(|&it| server.end(NAMES[it]).is_some()));
         let result = catch_up(&mut mirror);
         println!("mirror: {result:?}");
-        if let Err(error) = result {
+        if let Err(error) = &result {
             assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
-            let may_refuse = |&at: &usize| models[at].may_refuse(&originals[at], to.can_rewrite());
+        }
+        if result.is_err() || has_warned || warns_of_keys(&mirror) {
+            let may_warn = |&at: &usize| models[at].may_warn(&originals[at], to.can_rewrite());
             assert!(
-                models.iter().any(|it| it.has_diverged) || living.iter().any(may_refuse),
-                "{error}"
+                models.iter().any(|it| it.has_diverged)
+                    || result.is_ok() && living.iter().any(may_warn),
+                "{result:?}"
             );
             copy = format!("{original}-{step}");
             (mirror, copies) = (open(&copy), to.streams(&copy));
@@ -205,7 +210,7 @@ fn operate(server: &Server, name: &str, model: &mut Model, step: u64, rng: &mut 
 
 impl Model {
     /// Returns whether the copy has a key that the original lacks, and that the mirror may be unable to remove.
-    fn may_refuse(&self, original: &Home, can_rewrite: bool) -> bool {
+    fn may_warn(&self, original: &Home, can_rewrite: bool) -> bool {
         let kept = records(original);
         let is_absent = |key| kept.iter().all(|it| it.key() != Some(key));
         let start = bounds(original).start;

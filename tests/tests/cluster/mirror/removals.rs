@@ -18,8 +18,8 @@ use crate::{
 on_each_store!(plain:
     an_unrelated_log_is_left_as_it_is,
     a_refused_copy_stays_usable,
-    removed_records_are_skipped_unless_they_may_have_deleted_a_key,
-    a_key_whose_tombstone_was_compacted_is_removed_or_refused,
+    removed_records_are_skipped_with_a_warning_if_they_may_have_deleted_a_key,
+    a_key_whose_tombstone_was_compacted_is_removed_or_reported,
 );
 
 pub(super) const DROP_TOMBSTONES: &str = r#"{"tombstones_kept":{"secs":0,"nanos":0}}"#;
@@ -52,6 +52,19 @@ fn values(home: &Home) -> String {
 
 fn copy_once(from: Home, to: Home) -> Result<(), ErrorKind> {
     catch_up(&mut Mirror::new(from, to, Options::new())).map_err(|it| it.kind())
+}
+
+pub(super) fn warns_of_keys(mirror: &Mirror) -> bool {
+    mirror
+        .warnings()
+        .iter()
+        .any(|it| it.contains("may have keys"))
+}
+
+fn copy_warns_of_keys(from: Home, to: Home) -> bool {
+    let mut mirror = Mirror::new(from, to, Options::new());
+    catch_up(&mut mirror).unwrap();
+    warns_of_keys(&mirror)
 }
 
 fn summarize(server: &Server, name: &str) {
@@ -94,40 +107,41 @@ fn a_refused_copy_stays_usable(store: &dyn Store) {
     assert_eq!(values(&local(&copy.path().join("streams/a"))), "12");
 }
 
-fn removed_records_are_skipped_unless_they_may_have_deleted_a_key(store: &dyn Store) {
+fn removed_records_are_skipped_with_a_warning_if_they_may_have_deleted_a_key(store: &dyn Store) {
     let root = tempdir().unwrap();
     let server = serve_directory(root.path());
-    let run = || copy_once(local(root.path()), store.home("shop"));
+    let run = || copy_warns_of_keys(local(root.path()), store.home("shop"));
     server.ok("PUT /v1/stream/s", "0");
-    run().unwrap();
+    assert!(!run());
     server.ok("POST /v1/stream/s", "1");
     server.ok("DELETE /v1/records/s?before=2", "");
     server.ok("POST /v1/records/s", &keyed("ann", "2"));
-    run().unwrap();
+    assert!(!run());
     server.ok("POST /v1/records/s", &keyed("ann", ""));
     server.ok("DELETE /v1/records/s?before=4", "");
-    assert_eq!(run(), Err(ErrorKind::Conflict));
+    server.ok("POST /v1/stream/s", "4");
+    assert!(run());
     assert_eq!(
         serve(store, "--dir shop").ok("GET /v1/stream/s", ""),
-        "[0,2]"
+        "[0,2,4]"
     );
 }
 
-fn a_key_whose_tombstone_was_compacted_is_removed_or_refused(store: &dyn Store) {
+fn a_key_whose_tombstone_was_compacted_is_removed_or_reported(store: &dyn Store) {
     let root = tempdir().unwrap();
     let server = serve_directory(root.path());
-    let run = || copy_once(local(root.path()), store.home("shop"));
+    let run = || copy_warns_of_keys(local(root.path()), store.home("shop"));
     let put = |(key, value)| drop(server.ok("POST /v1/records/s", &keyed(key, value)));
     server.ask("PUT /v1/stream/s", &[("stream-compact", "key")], "");
     [("ann", "1"), ("ann", "2"), ("bob", "3")]
         .into_iter()
         .for_each(put);
-    run().unwrap();
+    assert!(!run());
     [("ann", ""), ("bob", "4")].into_iter().for_each(put);
     server.ok("POST /v1/compact/s", DROP_TOMBSTONES);
     let expected = match store.can_rewrite() {
-        true => (Ok(()), "34"),
-        false => (Err(ErrorKind::Conflict), "123"),
+        true => (false, "34"),
+        false => (true, "1234"),
     };
     assert_eq!((run(), &*values(&store.home("shop/streams/s"))), expected);
 }
@@ -137,10 +151,10 @@ fn a_key_that_has_aged_out_stays_in_the_copy() {
     let [root, copy] = [(); 2].map(|()| tempdir().unwrap());
     let server = serve_directory(root.path());
     for (name, seconds, expected) in [
-        ("young", "86400", (Ok(()), "13")),
-        ("doubtful", "0", (Err(ErrorKind::Conflict), "1")),
+        ("young", "86400", (false, "13")),
+        ("doubtful", "0", (true, "13")),
     ] {
-        let run = || copy_once(local(root.path()), local(copy.path()));
+        let run = || copy_warns_of_keys(local(root.path()), local(copy.path()));
         let put = |key, value| server.ok(&format!("POST /v1/records/{name}"), &keyed(key, value));
         let headers = [
             ("stream-compact", "key"),
@@ -148,13 +162,56 @@ fn a_key_that_has_aged_out_stays_in_the_copy() {
         ];
         server.ask(&format!("PUT /v1/stream/{name}"), &headers, "");
         put("ann", "1");
-        run().unwrap();
+        assert!(!run());
         server.ok(&format!("DELETE /v1/records/{name}?before=1"), "");
         put("bob", "2");
         put("bob", "3");
         server.ok(&format!("POST /v1/compact/{name}"), "");
         let copied = local(&copy.path().join("streams").join(name));
         assert_eq!((run(), &*values(&copied)), expected);
+    }
+}
+
+#[test]
+fn a_copy_with_a_deleted_fork_is_not_up_to_date() {
+    let (postgres, root) = (Postgres::shared(), tempdir().unwrap());
+    let server = serve_directory(root.path());
+    server.ok("PUT /v1/stream/s", "[1,2]");
+    server.ask("PUT /v1/stream/f", &[("stream-forked-from", "s")], "");
+    let mut running = Mirror::new(local(root.path()), postgres.home("shop"), Options::new());
+    catch_up(&mut running).unwrap();
+    assert!(running.warnings().is_empty());
+    server.ok("DELETE /v1/stream/f", "");
+    server.ok("DELETE /v1/records/s?offset=0", "");
+    catch_up(&mut running).unwrap();
+    assert!(running.warnings()[0].contains("redactions do not reach"));
+    drop(running);
+    let run = || succeeds(mirror(&postgres, root.path(), "--to", "shop"));
+    assert_eq!(
+        run(),
+        "mirrored 0 records of 2 logs; caught up, with 1 warning\n"
+    );
+    succeeds(postgres.on_engine("delete shop/streams/f"));
+    assert_eq!(run(), "mirrored 0 records of 2 logs; up to date\n");
+}
+
+#[test]
+fn a_destination_with_nothing_in_common_gets_a_warning() {
+    for has_streams in [false, true] {
+        let [from, to] = [(); 2].map(|()| tempdir().unwrap());
+        for (directory, name, first) in [(&to, "a", 0), (&from, "b", 1)] {
+            if has_streams {
+                let server = serve_directory(directory.path());
+                server.ok(&format!("PUT /v1/stream/{name}"), "1");
+                server.stop();
+            } else {
+                let log = Log::open(directory, Options::new().initial_offset(first)).unwrap();
+                log.append(name).unwrap();
+            }
+        }
+        let mut mirror = Mirror::new(local(from.path()), local(to.path()), Options::new());
+        catch_up(&mut mirror).unwrap();
+        assert!(mirror.warnings()[0].contains("no record or stream in common"));
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use proglog::{Clock, GapCause, Offset};
 
-use super::Pair;
+use super::{Pair, warnings::MISSED_DELETIONS};
 use crate::{
     Engine, Result,
     metadata::{config::Config, summary},
@@ -12,8 +12,6 @@ use crate::{
 
 /// Each removal rewrites a segment, so beyond this many records a new copy is faster.
 const REMOVED_MAX: usize = 1000;
-const MISSED_DELETIONS: &str =
-    "records that may have deleted some of its keys were removed before they were copied";
 
 /// The keys that have a value in the copy's records below `end`, each with the offset of that value.
 #[derive(Default)]
@@ -41,7 +39,7 @@ impl LiveKeys {
 }
 
 impl Pair {
-    /// Removes the records of deleted keys from the copy, or refuses to continue it. `missed` is why the copy will lack
+    /// Removes the records of deleted keys from the copy, or warns that they stay. `missed` is why the copy will lack
     /// some records. Call this before appending their gap, so that an interrupted mirror calls it again.
     pub(super) fn remove_deleted_keys(&mut self, missed: GapCause) -> Result<()> {
         let deleted = self.find_deleted_keys(missed)?;
@@ -55,7 +53,8 @@ impl Pair {
             if record.key().is_some_and(|it| deleted.contains(it)) {
                 offsets.push(record.offset());
                 if !may_remove || offsets.len() > REMOVED_MAX {
-                    return Err(self.differs(MISSED_DELETIONS));
+                    self.warnings.insert(MISSED_DELETIONS);
+                    return Ok(());
                 }
             }
         }
@@ -94,9 +93,8 @@ impl Pair {
         for (key, offset) in absent {
             if offset < lowest {
                 // The record must stay if it has only aged out, and go if its key was deleted. Nothing tells which.
-                return Err(self.differs(MISSED_DELETIONS));
-            }
-            if source
+                self.warnings.insert(MISSED_DELETIONS);
+            } else if source
                 .locate(offset)?
                 .gap
                 .is_some_and(|it| it.cause == GapCause::Compacted)

@@ -1,0 +1,47 @@
+//! Reports why a copy that has all the original's records may still not be up to date.
+
+use std::collections::BTreeSet;
+
+use super::{Mirror, Pair};
+
+pub(super) const MISSED_DELETIONS: &str = "may have keys that the original has deleted, because records were removed before \
+    they were copied; later runs will not repeat this warning; for an exact copy, mirror to a new name or directory";
+const UNRELATED: &str = "was not empty, and had no record or stream in common with the original; check that it is the \
+    right destination";
+const LEFT_OVER: &str = "has streams that the original lacks, and redactions do not reach them; delete them if they are \
+    not needed";
+
+impl Mirror {
+    /// Returns the reasons why the copy may have data that it should not have: deleted keys, streams that redactions no
+    /// longer reach, or another log's records. None of them stops the mirror.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let has_left_over = self.only_in_copy.as_ref().is_some_and(|it| !it.is_empty());
+        let of_logs = self
+            .pairs
+            .values()
+            .flat_map(|pair| pair.warnings.iter().map(|it| (&pair.to, *it)));
+        let all = of_logs.chain(has_left_over.then_some((&self.to, LEFT_OVER)));
+        all.map(|(copy, warning)| format!("{copy} {warning}"))
+            .collect()
+    }
+
+    /// Notes what only the destination has. Call this before copying, which gives both sides something in common.
+    pub(super) fn survey_destination(&mut self) {
+        let exists = self.pairs.values().any(|it| it.target.is_some());
+        // An unreadable stream in the copy must not stop the others. Callers of `left_over` get the error.
+        let names = exists
+            .then(|| self.left_over().ok())
+            .flatten()
+            .unwrap_or_default();
+        let is_shared = |it: &Pair| it.is_related && !it.is_new();
+        if !self.has_caught_up
+            && !self.pairs.values().any(is_shared)
+            && let Some(own) = self.pairs.get_mut(&None)
+            && (!own.is_related || !names.is_empty())
+        {
+            own.warnings.insert(UNRELATED);
+        }
+        self.only_in_copy = Some(BTreeSet::from_iter(names));
+    }
+}
