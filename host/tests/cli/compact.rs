@@ -9,7 +9,7 @@ use std::{
 };
 
 use proglog::{Clock, Durability, Log, NewRecord, Offset, Options, Retention};
-use proglog_harness::Server;
+use proglog_harness::{Server, wait_until};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -275,6 +275,21 @@ fn a_server_keeps_what_it_is_told_to(engine: &str) {
         assert_eq!((exit, &*said), (Some(0), ""));
         assert_eq!(records_of(&log.dir), Vec::from_iter(kept..40));
     }
+}
+
+#[test]
+fn a_large_segment_of_the_root_log_stays_until_newer_records_fill_the_limit() {
+    let log = NewLog::new("native");
+    let written = Log::open(&log.dir, Options::new().segment_bytes_max(100_000)).unwrap();
+    for _ in 0..21 {
+        written.append(&[b'x'; 10_000]).unwrap();
+    }
+    written.close().unwrap();
+    let server = Server::start(serve("native", &log.dir, &["--retain-bytes", "50K"]));
+    let lowest = || server.json("GET /v1/info", "")["lowest_offset"].clone();
+    wait_until("the first segment is removed", || lowest() != 0);
+    server.stop();
+    assert_eq!(records_of(&log.dir), Vec::from_iter(10..21));
 }
 
 /// Simulates a clock that is a month ahead by serving a log whose last append was a month ago.

@@ -96,6 +96,22 @@ fn an_oversized_segment_stays_until_later_ones_fill_the_limit(engine: &str) {
     );
 }
 
+#[test]
+fn a_small_size_limit_keeps_most_of_what_fits() {
+    for (of_server, of_stream) in [("60K", "1000000"), ("1G", "61440")] {
+        let site = Site::new("native", &["--stream-bytes-max", of_server]);
+        site.create("s", &[("stream-retain-bytes", of_stream)], "");
+        let message = format!("\"{}\"", "x".repeat(5000));
+        for appended in 1..=16 {
+            assert_eq!(site.append("s", &message), 204);
+            let kept = site.read("s").matches(&message).count();
+            assert!(kept >= appended.min(8), "{kept} of {appended}");
+        }
+        site.ok("PATCH /v1/settings/s", r#"{"retain_bytes":61441}"#);
+        assert_eq!(site.read("s").matches(&message).count(), 12);
+    }
+}
+
 fn closing_a_stream_keeps_its_newest_message(engine: &str) {
     let site = Site::new(engine, &["--segment-bytes-max", "1K"]);
     let message = format!("[\"{}\"]", "x".repeat(2000));

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::{
     Ownership, Settings, Streams,
-    policy::retention::{first_spared, retain},
+    policy::retention::{first_spared, oversized, retain},
 };
 use crate::{
     Engine, Outcome, lock,
@@ -52,7 +52,8 @@ struct RootPolicy {
 
 impl Streams {
     /// Makes the server enforce `retention` on the log at `/`, in [`Streams::tidy`] and as the log grows. The server
-    /// remembers the producers of removed records, which the log's own retention setting does not.
+    /// remembers the producers of removed records, which the log's own retention setting does not. As in a stream,
+    /// a segment that is large for the size limit stays until newer records fill the limit.
     #[must_use]
     pub fn with_root_retention(mut self, retention: Retention) -> Self {
         self.root_retention = retention;
@@ -269,7 +270,8 @@ impl Policy for RootPolicy {
                 );
             }
         }
-        let spared = first_spared(engine.next_offset()?, None);
+        let oversized = oversized(&self.settings, engine, &retention)?;
+        let spared = first_spared(engine.next_offset()?, oversized.as_ref());
         retain(self, engine, retention, now_ms, spared)?;
         match self.must_store() {
             true => self.store(engine),

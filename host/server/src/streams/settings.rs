@@ -20,7 +20,9 @@ use crate::{
 
 /// The minimum segment size for a stream with a size limit. Such streams get smaller segments, because retention
 /// removes only whole segments.
-const SEGMENT_BYTES_MIN: u64 = 64 << 10;
+const SEGMENT_BYTES_MIN: u64 = 4 << 10;
+/// Each new segment costs syncs, so segments are smaller than this only if the limit would hold fewer than four.
+const SMALL_SEGMENT_BYTES: u64 = 64 << 10;
 
 /// Limits on the space that the streams of a server take, so that no stream can fill the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -121,7 +123,7 @@ impl Settings {
 
 /// Returns the size of the segments that suit a size limit.
 pub(super) fn segment_bytes_for(limit_bytes: u64) -> u64 {
-    (limit_bytes / 8).max(SEGMENT_BYTES_MIN)
+    (limit_bytes / 8).max((limit_bytes / 4).clamp(SEGMENT_BYTES_MIN, SMALL_SEGMENT_BYTES))
 }
 
 /// Enlarges the default index of a stream, so that the largest append fits: a batch never spans two segments.

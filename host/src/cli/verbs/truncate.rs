@@ -4,6 +4,7 @@ use std::{ops::Range, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Args;
 use proglog::{Offset, Retention, SegmentSummary};
+use proglog_engine::wire::CLOSED_HEADER;
 use proglog_host::{Engine, ErrorKind, metadata::Truncation};
 
 use crate::cli::{
@@ -204,8 +205,22 @@ impl Limit {
         let mut retention = Retention::new();
         retention.bytes_max = self.bytes_max;
         retention.age_max = self.older_than;
-        Ok(Truncation::Before(log.retained_from(&retention, None)?))
+        let mut first = log.retained_from(&retention, None)?;
+        if self.bytes_max.is_some() && leaves_only_close_marker(log, first)? {
+            first = log.locate(Offset(first.0 - 1))?.segment;
+        }
+        Ok(Truncation::Before(first))
     }
+}
+
+/// Returns whether only a stream's close marker would remain of the last segment. A cluster lists one segment, and spares
+/// its newest block, which may have no message.
+fn leaves_only_close_marker(log: &dyn Engine, first: Offset) -> Result<bool, Failure> {
+    Ok(first.next() == log.next_offset()?
+        && log.segments()?.last().is_some_and(|it| it.base < first)
+        && log.read(first).is_ok_and(|record| {
+            record.value().is_empty() && record.headers().any(|it| it.0 == CLOSED_HEADER)
+        }))
 }
 
 /// Returns the range of offsets that the log would have after truncation. Follows the same rules as the library.

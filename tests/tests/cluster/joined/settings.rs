@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::join;
 use crate::{
+    mirror::succeeds,
     nodes::Nodes,
     postgres::Postgres,
     store::{Store, on_each_store, serve},
@@ -141,6 +142,14 @@ fn a_new_size_limit_keeps_its_bytes_and_the_newest_message(store: &dyn Store) {
     assert_eq!(later.ask("POST /v1/stream/s", &closed, "").0, 204);
     later.ok("PATCH /v1/settings/s", r#"{"retain_bytes":99}"#);
     assert_eq!(later.ok("GET /v1/stream/s", ""), format!("[{message}]"));
+    let truncate = "truncate --bytes-max 99 --dry-run";
+    for command in [
+        store.on_engine(&format!("{truncate} shop/streams/s")),
+        store.proglog(&format!("{truncate} {}/v1/stream/s", later.url)),
+    ] {
+        let said = succeeds(command);
+        assert!(said.starts_with("would remove nothing"), "{said}");
+    }
 }
 
 fn all_servers_follow_changed_settings(store: &dyn Store) {

@@ -75,7 +75,7 @@ fn size_limit(settings: &Settings, retain_bytes: Option<u64>) -> Option<u64> {
 }
 
 /// Returns the segment in which the size limit ends, if it is oversized.
-pub(super) fn oversized(
+pub(in crate::streams) fn oversized(
     settings: &Settings,
     engine: &dyn Engine,
     retention: &Retention,

@@ -14,8 +14,9 @@ use crate::cli::options::{parse_bytes, parse_duration};
 pub(crate) struct RetentionArgs {
     /// Remove the oldest segments while the log at / is larger than this; streams have --stream-retain-bytes
     ///
-    /// Only store files count towards the size. The active segment, which takes appends, is never removed. The server
-    /// checks this every five seconds.
+    /// Only store files count towards the size. The active segment, which takes appends, is never removed. A segment
+    /// that is large for this limit stays until newer records fill the limit, so allow space for one more segment. The
+    /// server checks this every five seconds.
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     retain_bytes: Option<u64>,
     /// Remove records older than this from the log at /, such as `36h` or `7d`; streams have --stream-retain-age
