@@ -17,6 +17,7 @@ use crate::{
     context::Context,
     destination::{Destination, Outcome, is_of_file},
     followed_file::{Batch, FollowedFile, Step, Trouble},
+    mark::Mark,
     notes,
     part::{Identity, Part, now_ns},
     pattern::Argument,
@@ -59,6 +60,8 @@ pub(crate) struct Follower<'a> {
     descriptors_left: usize,
     /// The positions of files that are no longer followed, until they are stored.
     retired: Vec<FilePosition>,
+    /// The paths whose positions went to other paths during this discovery, each with its mark.
+    handed_over: HashMap<PathBuf, Mark>,
     /// Whether a file was found missing since the last discovery.
     pub(crate) has_missing: bool,
     /// Whether every file in the last round had more lines to read.
@@ -117,6 +120,7 @@ impl<'a> Follower<'a> {
             next: 0,
             descriptors_left: settings.descriptors,
             retired: Vec::new(),
+            handed_over: HashMap::new(),
             has_missing: false,
             has_backlog: false,
             reported: HashSet::new(),

@@ -198,6 +198,13 @@ pub(crate) fn compressed(file: &Path) -> String {
     )
 }
 
+pub(crate) fn unfinished(file: &Path) -> String {
+    let file = file.display();
+    format!(
+        "the last line of {file} is unfinished and is left out; if the file is complete, append that line separately"
+    )
+}
+
 pub(crate) fn alias(file: &Path) -> String {
     let file = file.display();
     format!("{file} is another name of a followed file, whose lines are appended only once")

@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
     thread,
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use proglog::{Log, NewRecord, Options};
@@ -975,6 +975,38 @@ fn a_link_that_is_listed_after_its_target_finds_the_rest_of_the_previous_target(
     fs::remove_file(&old).unwrap();
     resume(&new);
     assert_eq!(files.lines(), "1 2 3");
+}
+
+#[test]
+fn a_link_that_is_listed_with_an_old_target_finds_the_later_targets() {
+    for names in [["web-1.log", "current.log"], ["current.log", "web-1.log"]] {
+        let files = Files::new();
+        let ([first, second], link) = (names.map(|it| files.path(it)), files.path("current.log"));
+        for days in [1..=1, 2..=4, 5..=6] {
+            symlink(format!("web-{}.log", days.end()), &link).unwrap();
+            for day in days {
+                let path = files.path(&format!("web-{day}.log"));
+                add(&path, &format!("{day}\n"));
+                // The command would wait for a part that was written just now.
+                let time = UNIX_EPOCH + Duration::from_secs(day * 86_400);
+                fs::File::open(path).unwrap().set_modified(time).unwrap();
+            }
+            files.resume_with(&first, &[second.to_str().unwrap()]);
+            fs::remove_file(&link).unwrap();
+        }
+        assert_eq!(files.lines(), "1 2 3 4 5 6", "{names:?}");
+    }
+}
+
+#[test]
+fn the_unfinished_line_of_a_listed_compressed_file_gets_a_note() {
+    let files = Files::new();
+    for (name, text, is_noted) in [("a.gz", "1\n", false), ("b.gz", "2\n3", true)] {
+        fs::write(files.path(name), gzip(text.as_bytes())).unwrap();
+        let notes = files.resume_with(&files.path(name), &[]);
+        assert_eq!(notes.contains("is unfinished"), is_noted, "{notes}");
+    }
+    assert_eq!(files.lines(), "1 2");
 }
 
 #[test]

@@ -99,6 +99,10 @@ fn calendar_time(text: &str) -> Option<SystemTime> {
     let (clock, zone) = rest.split_at(rest.find(['+', '-']).unwrap_or(rest.len()));
     let clock = clock.trim_end();
     let (clock, fraction) = clock.split_once(['.', ',']).unwrap_or((clock, "0"));
+    // Only seconds may have a fraction: `12.30` could mean 12:30 or 12:18.
+    if clock.replace(':', "").len() < 6 && fraction.bytes().any(|it| it != b'0') {
+        return None;
+    }
     // Returns `count` pairs of digits with `separator` between them. Missing pairs are zeros.
     let pairs = |text: &str, separator: &str, count: usize| {
         let mut pairs = Vec::new();
@@ -152,6 +156,8 @@ mod tests {
         for text in [
             "2020-01-01T12:00:00Z",
             "2020-01-01 12:00",
+            "2020-01-01 12.00",
+            "20200101T120000.0001Z",
             "2020-01-01 12:00:00 UTC",
             "2020-01-01T13:00:00+0100",
             "2020-01-01 13:00:00 +0100",
@@ -177,6 +183,8 @@ mod tests {
             ("", "give a"),
             ("18446744073709551615s 1000000000ns", "give a"),
             ("2020-02-30", "give a"),
+            ("2020-01-01 12.30", "give a"),
+            ("2020-01-01 12:30.5", "give a"),
             ("2020-01-01T12:00:00+1", "give a"),
             ("2020-01-01T12:00:00:00", "give a"),
             ("2020é1-01", "give a"),

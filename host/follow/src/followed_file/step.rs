@@ -190,6 +190,14 @@ impl FollowedFile {
         }
         let same = current.filter(|it| it.is_same_file(&part.part));
         let path = &same.unwrap_or(&part.part).path;
+        let mut notes = Vec::from_iter(lines.changes.iter().map(|it| notes::change(path, it)));
+        if part.is_decompressed
+            && same.is_some()
+            && lines.are_last
+            && part.read(part.part.bytes - 1, 1)? != [format.delimiter]
+        {
+            notes.push(notes::unfinished(path));
+        }
         Ok(Read::Batch(Box::new(Batch {
             mark: mark.advanced((&part.part, lines.end()), &window, current),
             part_number: self.part_number,
@@ -198,7 +206,7 @@ impl FollowedFile {
             previous: None,
             is_of_new_target: false,
             is_of_current: same.is_some(),
-            notes: Vec::from_iter(lines.changes.iter().map(|it| notes::change(path, it))),
+            notes,
             lines,
         })))
     }

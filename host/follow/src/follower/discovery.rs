@@ -133,6 +133,7 @@ impl Follower<'_> {
             let paths = self.files.iter().map(|it| in_real_directory(&it.file.path));
             self.context.followed = paths.collect();
         }
+        self.rewind_links();
         let now = Instant::now();
         for turn in &mut self.files {
             trail.add(&turn.file.path, 0);
@@ -222,6 +223,23 @@ impl Follower<'_> {
         Ok(())
     }
 
+    /// If a listed link's position went to its old target, starts the link at the next target that is not followed.
+    fn rewind_links(&mut self) {
+        let marks = std::mem::take(&mut self.handed_over);
+        for Turn { file, .. } in self.files.iter_mut().filter(|it| !it.is_matched) {
+            if let Some(&mark) = marks.get(&file.path)
+                && file.sequence() == 0
+                && let Ok(family) = Family::list(&file.path, None, mark, false, &mut self.context)
+                && let Some(old) = family.parts.iter().find(|it| mark.is_of(it))
+                && let Ok(Some(next)) = family.after(Some(old), &[], &mut Vec::new())
+                && (next.rotation.as_ref()).is_some_and(|it| it.style == Style::Sibling)
+                && !self.stored.knows(&next.plain_path())
+            {
+                (file.mark, file.is_changed) = (Mark::at_start(Some(next), mark.current_ns), true);
+            }
+        }
+    }
+
     fn new_file(&self, path: &Path, id: String) -> FollowedFile {
         let start = Mark::at_start(self.at_start.get(path), self.start_ns);
         FollowedFile::new(path.to_owned(), id, start)
@@ -255,6 +273,9 @@ impl Follower<'_> {
             let is_found = is_own || file.is_found(&*to.log, &mut self.context)? != Some(false);
             if is_found {
                 file.is_changed |= position.origin.as_ref() != Some(&self.stored.origin);
+                if Path::new(&position.path) != path {
+                    self.handed_over.insert(position.path.into(), file.mark);
+                }
                 self.add(file, is_matched, position.is_open);
                 return Ok(true);
             }
@@ -349,6 +370,8 @@ impl Follower<'_> {
                 Some(&at) if has_moved(&self.files[at].file.mark) => {
                     let turn = &mut self.files[at];
                     vacated.push((turn.file.path.clone(), turn.is_matched));
+                    self.handed_over
+                        .insert(turn.file.path.clone(), turn.file.mark);
                     self.at_start.remove(&turn.file.path);
                     self.stored.remove(&turn.file.id);
                     self.context.followed.insert(in_real_directory(&part.path));
