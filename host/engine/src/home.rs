@@ -119,6 +119,10 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn stream(&self, name: &str) -> Arc<dyn HomeBackend>;
     /// Returns the homes of all streams, including discarded ones.
     fn streams(&self) -> Result<Vec<Arc<dyn HomeBackend>>>;
+    /// Returns whether this home has streams, or is known to have been served.
+    fn has_server(&self) -> Result<bool> {
+        Ok(!self.streams()?.is_empty())
+    }
     /// Returns whether this stream was removed, or its creation was interrupted.
     fn is_discarded(&self) -> Result<bool>;
     /// Returns the location in which to build the stream with this id. Write the stream's [`CONFIG_FILE`] last, then

@@ -42,7 +42,7 @@ use serde_json::{Value, json};
 
 pub use self::{cluster::NatsCluster, options::NatsOptions};
 use self::{
-    files::Files,
+    files::{Files, OWNER},
     jet_stream::{JetStream, Status, number_for, token},
     joined::Joined,
     log::NatsLog,
@@ -323,6 +323,10 @@ impl HomeBackend for NatsHome {
     fn streams(&self) -> Result<Vec<Arc<dyn HomeBackend>>> {
         let names = self.files.logs_with(CONFIG_FILE)?.into_iter();
         Ok(names.map(|name| Arc::new(self.beside(name)) as _).collect())
+    }
+
+    fn has_server(&self) -> Result<bool> {
+        Ok(self.files.read(OWNER.0, OWNER.1)?.is_some() || !self.streams()?.is_empty())
     }
 
     fn is_discarded(&self) -> Result<bool> {

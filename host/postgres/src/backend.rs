@@ -145,6 +145,10 @@ impl HomeBackend for PostgresHome {
         }
     }
 
+    fn has_server(&self) -> Result<bool> {
+        Ok(self.read(SERVED_FILE)?.is_some() || self.count()? > 0)
+    }
+
     fn is_discarded(&self) -> Result<bool> {
         let found = self
             .database

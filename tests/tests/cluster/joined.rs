@@ -282,7 +282,9 @@ fn a_command_cannot_write_to_a_stream_behind_the_servers() {
     drop(server);
     wait_until("the claim is gone", || run(truncate) == Some(0));
     assert_eq!(run("append shop/streams/missing"), Some(4));
-    assert_eq!(run("append unserved/streams/plain"), Some(0));
+    for plain in ["unserved/streams/plain", "a", "a/streams/b", "a/streams/"] {
+        assert_eq!(run(&format!("append {plain}")), Some(0), "{plain}");
+    }
 }
 
 fn all_servers_know_the_redacted_offsets_of_a_mirrored_stream(store: &dyn Store) {

@@ -104,6 +104,12 @@ impl Home {
         proglog_postgres::home(database, name).map(Self::of)
     }
 
+    /// Tells a server's home in a cluster from that of a plain log.
+    #[doc(hidden)]
+    pub fn has_server(&self) -> Result<bool> {
+        self.backend.has_server()
+    }
+
     /// Opens the log. [`Mode::Write`] creates it if it is missing.
     ///
     /// # Errors

@@ -164,7 +164,7 @@ impl Storage {
         if let Some(cluster @ Cluster::Nats) = self.cluster
             && let Some((server, _)) = self.engine.clusters.server_of(cluster, self.text()?)?
             && !exists(home)?
-            && exists(&server)?
+            && server.has_server()?
         {
             let message = format!("there is no stream at {home}; create it through its server");
             return Err(Failure::new("not_found", message));
@@ -176,11 +176,17 @@ impl Storage {
     fn refuse_empty_name(&self) -> Result<()> {
         let is_of_server = |it: StreamPath| it.name == "name" && !it.is_below_plain_log();
         let lacks_name = match self.cluster {
-            Some(_) => self
-                .text()?
-                .split('?')
-                .take(1)
-                .any(|it| it.ends_with("/streams/")),
+            Some(cluster) => {
+                let log = self.text()?;
+                cluster.refuse_password(log)?;
+                let (path, parameters) = log.split_at(log.find('?').unwrap_or(log.len()));
+                let named = format!("{path}name{parameters}");
+                path.ends_with("/streams/")
+                    && match self.engine.clusters.server_of(cluster, &named)? {
+                        Some((server, _)) => server.has_server()?,
+                        None => false,
+                    }
+            }
             None => StreamPath::parse(&self.path.join("name"))
                 .is_ok_and(|it| it.is_some_and(is_of_server)),
         };
