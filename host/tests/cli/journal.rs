@@ -878,3 +878,33 @@ fn a_quiet_server_lets_a_direct_writer_in(engine: &str) {
     assert_eq!(site.append("job", "3"), 204);
     assert_eq!(site.read("job"), "[1,2,3]");
 }
+
+#[test]
+fn a_server_that_has_let_a_library_in_sees_its_appends() {
+    let site = Site::new("native", &[]);
+    let end_of = |name: &str| {
+        let head = site.send(&format!("HEAD /v1/stream/{name}"), &[], "").0;
+        head.headers()["stream-next-offset"]
+            .to_str()
+            .unwrap()
+            .to_owned()
+    };
+    (0..18).for_each(|it| site.create(&format!("other{it}"), &[], "1"));
+    let names = ["asked", "read", "deleted"];
+    names.iter().for_each(|it| site.create(it, &[], "1"));
+    let [_, read, deleted] = names.map(end_of);
+    for name in names {
+        eventually("the checkpoint", || {
+            site.file(name, "0.index").exists().then_some(())
+        });
+        let log = eventually("the server lets the library in", || {
+            Log::open(site.file(name, ""), Options::new()).ok()
+        });
+        log.append(b"2").unwrap();
+        log.close().unwrap();
+    }
+    assert!(end_of("asked").ends_with("_0000000000000002"));
+    assert_eq!(site.read(&format!("read?offset={read}")), "[2]");
+    let deletion = site.send("DELETE /v1/stream/deleted", &[("if-match", &deleted)], "");
+    assert_eq!(deletion.status(), 412);
+}

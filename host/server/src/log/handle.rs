@@ -296,7 +296,21 @@ impl ServedLog {
         self.view().known_bounds()
     }
 
+    /// Checks the known bounds against the files, if the journal has given way to another writer lately.
+    pub(super) async fn notice_other_writer(self: &Arc<Self>) -> Outcome<()> {
+        if !self.journaled().is_some_and(|it| it.may_have_grown()) {
+            return Ok(());
+        }
+        Box::pin(self.call(|log| {
+            let journaled = log.journaled().ok_or(ServerError::Bug)?;
+            log.locked(|it| journaled.forget_if_grown(it));
+            Ok(())
+        }))
+        .await
+    }
+
     pub(crate) async fn bounds(self: &Arc<Self>) -> Outcome<Bounds> {
+        self.notice_other_writer().await?;
         match self.known_bounds() {
             Some(bounds) => Ok(bounds),
             None => self.call(Self::current_bounds).await,

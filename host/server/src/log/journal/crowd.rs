@@ -124,7 +124,8 @@ impl Crowd {
 
     /// Returns whether another writer was let in lately.
     pub(super) fn has_given_way(&self) -> bool {
-        self.now() < self.given_way_until.load(Relaxed)
+        let until = self.given_way_until.load(Relaxed);
+        until != 0 && self.now() < until
     }
 
     /// Disables the journal permanently.

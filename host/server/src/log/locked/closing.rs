@@ -86,6 +86,9 @@ impl LockedLog<'_> {
 
     pub(in crate::log) fn check_end(&mut self, ends: Option<&[Cursor]>) -> Outcome<()> {
         let Some(ends) = ends else { return Ok(()) };
+        if let Some(journaled) = self.log.journaled() {
+            journaled.forget_if_grown(self);
+        }
         if self.log.known_bounds().is_none() {
             self.ready()?;
         }

@@ -154,6 +154,7 @@ impl<'a, F: Format> Reading<'a, F> {
 
     /// Reads and renders a chunk without waiting for new records.
     pub(super) async fn read_now(&self, read: &Read) -> Outcome<(Chunk, Bytes)> {
+        self.log.notice_other_writer().await?;
         let (mut reserved, format) = (None, self.format);
         if read.bytes_max > Read::BYTES_MAX
             && let bytes = Box::pin(self.log.bounds())

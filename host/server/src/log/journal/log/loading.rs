@@ -61,6 +61,33 @@ impl JournaledLog<'_> {
         Ok(locked.writer.staging.is_some())
     }
 
+    /// Returns whether another program could have written to the log since its bounds were published.
+    fn is_unguarded(&self) -> bool {
+        let (opening, view) = (self.journal.opening(), self.log.view().borrow());
+        view.is_current
+            && view.open.is_none()
+            && view.tail.is_empty()
+            && (opening == 0 || view.opening != opening)
+    }
+
+    /// Returns whether a writer that the journal has let in lately could have appended to this log.
+    pub(in crate::log) fn may_have_grown(&self) -> bool {
+        self.journal.crowd.has_given_way() && self.is_unguarded()
+    }
+
+    /// Drops the bounds of a closed log if its files have more records. Unlike a command, a library leaves no mark.
+    pub(in crate::log) fn forget_if_grown(&self, locked: &mut LockedLog<'_>) {
+        let stored_end = || {
+            let _descriptors = take_descriptors(READING_DESCRIPTORS).ok()?;
+            let engine = self.journal.disk.inspect_log(self.path).ok()?;
+            engine.next_offset().ok()
+        };
+        let known_end = self.log.view().borrow().bounds.next;
+        if self.is_unguarded() && stored_end() > Some(known_end) {
+            locked.forget_if_closed();
+        }
+    }
+
     fn is_apart(&self) -> bool {
         let is_apart = self.journal.disk.is_mounted_apart(self.path);
         self.member.is_apart.store(is_apart, Relaxed);
