@@ -5,7 +5,7 @@
 use std::{
     convert::Infallible,
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use axum::{
@@ -28,7 +28,7 @@ use super::{
     routes::Target,
     socket::Lender,
 };
-use crate::{Engine, Streams, metrics::METRICS};
+use crate::{Engine, ServerError, Streams, metrics::METRICS};
 
 /// A server's routes, for use without additional routes or middleware.
 ///
@@ -107,6 +107,18 @@ impl App {
             #[cfg(feature = "tls")]
             tls: None,
         }
+    }
+
+    /// Answers with status 503, without calling a route. Pages of the allowed origins can read the answer.
+    pub(super) fn refuse(&self, request: &Request) -> Response {
+        let mut response = ServerError::Busy.into_response();
+        if let Handler::Own(server) = &self.handler
+            && let Some(grant) = Grant::of(server, request.headers())
+        {
+            grant.add_to(response.headers_mut());
+        }
+        METRICS.answered(Duration::ZERO, response.status().as_u16());
+        response
     }
 
     /// Answers a request. `lender` is set only for unencrypted HTTP/1 connections.

@@ -20,7 +20,7 @@ use axum::{
     body::{Body, Bytes, HttpBody},
     extract::Request,
     http::header,
-    response::{IntoResponse, Response},
+    response::Response,
 };
 use hyper::{
     body::{Frame, Incoming, SizeHint},
@@ -39,10 +39,7 @@ use super::{
     http1::Connection,
     socket::{HEAD_WAIT, WRITE_WAIT},
 };
-use crate::{
-    ServerError,
-    limits::{budget::BUDGET, tenant},
-};
+use crate::limits::{budget::BUDGET, tenant};
 
 /// The maximum number of concurrent requests per connection. Matches Chromium's limit.
 const REQUESTS_MAX: u32 = 256;
@@ -72,7 +69,7 @@ tokio::task_local! {
 pub(super) async fn serve(connection: Connection, app: App, stop: impl Future<Output = ()>) {
     let requests = Arc::<Requests>::default();
     let service = service_fn(|request: Request<Incoming>| {
-        Box::pin(requests.answer(&app, request.map(|it| Body::new(RequestBody(it)))))
+        Box::pin(requests.answer(&app, &PLACES, request.map(|it| Body::new(RequestBody(it)))))
     });
     let mut serving = pin!(
         Builder::new(Executor)
@@ -148,6 +145,7 @@ impl Requests {
     fn answer(
         self: &Arc<Self>,
         app: &App,
+        places: &'static Semaphore,
         request: Request,
     ) -> impl Future<Output = Result<Response, Infallible>> + use<> {
         // Exempt gRPC streams from the write timeout: they may pause indefinitely.
@@ -156,12 +154,14 @@ impl Requests {
                 request.uri().path(),
                 "/log.v1.Log/ConsumeStream" | "/log.v1.Log/ProduceStream"
             );
-        let admitted = self
-            .begin(&PLACES)
-            .map(|it| (it, app.answer(request, None)));
+        let admitted = match self.begin(places) {
+            Some(running) => Ok((running, app.answer(request, None))),
+            None => Err(app.refuse(&request)),
+        };
         async move {
-            let Some((running, answer)) = admitted else {
-                return Ok(ServerError::Busy.into_response());
+            let (running, answer) = match admitted {
+                Ok(admitted) => admitted,
+                Err(refusal) => return Ok(refusal),
             };
             let mut response = answer.await?;
             if response.headers_mut().remove(header::CONNECTION).is_some() {
@@ -292,7 +292,41 @@ impl HttpBody for Pieces {
 mod tests {
     use std::iter;
 
+    use proglog::Options;
+
     use super::*;
+    use crate::{
+        EngineKind, Mode, StreamLimits, Streams,
+        http::{Guards, HttpOptions},
+    };
+
+    #[tokio::test]
+    async fn a_page_of_an_allowed_origin_can_read_the_refusal_at_the_limit() {
+        static NO_PLACES: Semaphore = Semaphore::const_new(0);
+        let (directory, origin) = (tempfile::tempdir().unwrap(), "https://app.example");
+        let (path, kind) = (directory.path(), EngineKind::Native);
+        let engine = crate::open(kind, path, Mode::Write, Options::new()).unwrap();
+        let streams = Streams::open(path, kind, Options::new(), StreamLimits::default());
+        let mut options = HttpOptions::for_records(1000);
+        options.allowed_origins.push(origin.parse().unwrap());
+        let app = App::with_streams(
+            Arc::new(engine),
+            options,
+            Arc::new(streams),
+            Guards::default(),
+        );
+
+        let requests = Arc::<Requests>::default();
+        let _running = Vec::from_iter(iter::from_fn(|| requests.begin(&NO_PLACES)));
+        let request = Request::get("/").header(header::ORIGIN, origin);
+        let answer = requests.answer(&app, &NO_PLACES, request.body(Body::empty()).unwrap());
+        let response = answer.await.unwrap();
+        assert_eq!(response.status(), 503);
+        assert_eq!(
+            response.headers()[header::ACCESS_CONTROL_ALLOW_ORIGIN],
+            origin
+        );
+    }
 
     #[test]
     fn a_connection_has_some_requests_of_its_own_and_shares_places_for_more() {
