@@ -258,7 +258,11 @@ fn count_separators(body: &[u8]) -> usize {
 }
 
 /// Counts the top-level elements of `json`, and each element's nested values beyond [`VALUES_PER_ITEM`].
+///
+/// In a document like `{"files": [{"id": …}]}`, the inner objects become structs, so their further fields do not count.
 fn count_items(json: &[u8]) -> usize {
+    let (is_object, mut is_after_counted_comma) =
+        (json.trim_ascii_start().starts_with(b"{"), false);
     let (mut items, mut nested, mut depth) = (0, 0, 0_isize);
     let (mut bytes, mut is_in_string) = (json.iter(), false);
     while let Some(&byte) = bytes.next() {
@@ -270,7 +274,12 @@ fn count_items(json: &[u8]) -> usize {
             b'[' | b'{' | b',' => {
                 depth += isize::from(byte != b',');
                 nested = if depth > 1 { nested + 1 } else { 0 };
-                items += usize::from(nested == 0 || nested > VALUES_PER_ITEM);
+                let counts = nested == 0 || nested > VALUES_PER_ITEM;
+                items += usize::from(counts);
+                is_after_counted_comma = counts && byte == b',';
+            }
+            b':' if is_object && depth > 2 => {
+                items -= usize::from(mem::take(&mut is_after_counted_comma));
             }
             _ => {}
         }
@@ -295,4 +304,26 @@ pub(super) async fn append_memory(bytes: usize, records: usize) -> Outcome<Share
         .saturating_mul(3)
         .saturating_add(records.min(BUDGET.records_max) * RECORD_OVERHEAD_BYTES);
     BUDGET.appends(bytes).take(bytes).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns how many items one more `element` adds to a long list that follows `start`.
+    fn items_of(start: &str, element: &str) -> usize {
+        let count = |times| count_items((start.to_owned() + &element.repeat(times)).as_bytes());
+        count(101) - count(100)
+    }
+
+    #[test]
+    fn the_fields_of_a_file_position_are_not_items() {
+        let files = r#"{"files":["#;
+        assert_eq!(items_of(files, r#"{"id":"a","path":"b","offset":7},"#), 2);
+        assert_eq!(items_of(files, "{},"), 2);
+        assert_eq!(items_of(files, ":"), 0);
+        assert_eq!(items_of(r#"{"files":[{"former":["#, "{},"), 2);
+        assert_eq!(items_of(r#"{"streams":{"#, r#""a":"now","#), 1);
+        assert_eq!(items_of(r#"[{"unknown":{"#, r#""a":0,"#), 1);
+    }
 }
