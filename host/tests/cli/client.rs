@@ -560,3 +560,25 @@ fn records_and_gaps_take_no_request_each() {
         assert!(requests.swap(0, SeqCst) < 20, "{line}");
     }
 }
+
+#[test]
+fn an_import_is_buffered_only_if_it_expects_its_offsets() {
+    let root = tempdir().unwrap();
+    let served = Server::start(serve("native", root.path(), &[]));
+    let (server, seen) = (served.url.clone(), Arc::new(Mutex::new(String::new())));
+    let heads = Arc::clone(&seen);
+    let url = mock(move |asked| {
+        heads.lock().unwrap().push_str(&asked.head);
+        asked.pass(&server, "")
+    });
+    for (flag, query) in [
+        ("--append", "=buffered&expected_next_offset=0&copied"),
+        ("--renumber", "=written&copied"),
+    ] {
+        let mut import = command("import", &url, &[]);
+        import.arg(flag);
+        printed(import, br#"{"offset":0,"value":"YQ=="}"#);
+        let heads = std::mem::take(&mut *seen.lock().unwrap());
+        assert!(heads.contains(query), "{heads}");
+    }
+}

@@ -385,7 +385,9 @@ impl Importer<'_> {
         let Some(log) = &self.log else { return Ok(()) };
         let records: Vec<NewRecord<'_>> = self.batch.iter().map(CopiedRecord::to_append).collect();
         let (target, mut how) = (self.target.capabilities(), AppendOptions::new().copied());
-        how.durability = (!target.has_server).then_some(Durability::Buffered);
+        // Without an expected offset, other writers could hide that a server has lost its buffer.
+        let may_buffer = !(target.has_server && self.import.renumber);
+        how.durability = may_buffer.then_some(Durability::Buffered);
         // Only a directory is locked against other writers.
         how.expected_next_offset =
             (!target.has_files && !self.import.renumber).then_some(self.next);
