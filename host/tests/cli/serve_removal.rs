@@ -465,3 +465,17 @@ fn a_resumed_redaction_reaches_only_descendants() {
     site.ok("POST /v1/removed/source", "");
     assert_eq!(site.read("source"), "[0,1,2]");
 }
+
+#[test]
+fn a_dry_run_within_a_gap_between_segments_agrees_with_the_truncation() {
+    let site = Site::new("native", &[]);
+    let (url, input) = (site.url("s"), site.beside("input"));
+    let lines = [0, 1_u64 << 33].map(|it| format!(r#"{{"offset":{it},"value":"MQ=="}}"#));
+    fs::write(&input, lines.join("\n")).unwrap();
+    assert_eq!(site.run("import", &[&url, &input, &"--keep-gaps"]).0, 0);
+    let (_, predicted) = site.run("truncate", &[&url, &"--before=100", &"--dry-run"]);
+    assert_eq!(
+        site.run("truncate", &[&url, &"--before=100"]),
+        (0, predicted.replace("would remove", "removed"))
+    );
+}

@@ -250,6 +250,8 @@ fn predict(
             // A server on a cluster lists one segment, but removes it block by block.
             let may_have_blocks = target.capabilities().has_server && held.contains(&offset);
             let block = may_have_blocks.then(|| log.locate(offset).ok()).flatten();
+            // A gap between two segments is stored in the later one, but the earlier one stays.
+            let block = block.filter(|it| it.segment <= offset);
             Ok(block.map_or(lowest, |it| it.segment.max(lowest))..next)
         }
         Truncation::After(offset) => {
