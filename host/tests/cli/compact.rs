@@ -289,7 +289,8 @@ fn a_large_segment_of_the_root_log_stays_until_newer_records_fill_the_limit() {
     let lowest = || server.json("GET /v1/info", "")["lowest_offset"].clone();
     wait_until("the first segment is removed", || lowest() != 0);
     server.stop();
-    assert_eq!(records_of(&log.dir), Vec::from_iter(10..21));
+    // A segment holds nine records.
+    assert_eq!(records_of(&log.dir), Vec::from_iter(9..21));
 }
 
 /// Simulates a clock that is a month ahead by serving a log whose last append was a month ago.
