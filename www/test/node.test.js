@@ -270,6 +270,31 @@ test("what is durable was synced before it is told, and its directory too", asyn
   await log.close();
 });
 
+test("on a full disk, retention keeps buffered records, and succeeds after a failed write", async () => {
+  const directory = join(scratch.path, "full retention");
+  const log = await Log.open(directory, { durability: "buffered" });
+  const { writeSync } = fs;
+  let isFull = false;
+  mock.method(fs, "writeSync", (/** @type {Parameters<typeof writeSync>} */ ...args) => {
+    if (isFull) throw Object.assign(new Error("no space"), { code: "ENOSPC" });
+    return writeSync(...args);
+  });
+  syncBuiltinESMExports();
+
+  await log.append("x".repeat(5000));
+  isFull = true;
+  await log.enforceRetention({ bytesMax: 20_000 });
+  isFull = false;
+  await log.sync();
+  assert.equal(log.durableOffset, 1n);
+
+  await log.append("lost");
+  isFull = true;
+  await assert.rejects(log.sync(), { kind: "StorageFull" });
+  await log.enforceRetention({ bytesMax: 20_000 });
+  await assert.rejects(log.close(), { kind: "Poisoned" });
+});
+
 test("a disk that is full, or fails, or a module that does, is told by kind, and nothing acknowledged is lost", async () => {
   const directory = join(scratch.path, "failing");
   const failures = [
