@@ -108,7 +108,7 @@ fn run(from: Side<'_>, to: Side<'_>, rng: &mut Rng) {
             let may_warn = |&at: &usize| models[at].may_warn(&originals[at], to.can_rewrite());
             assert!(
                 models.iter().any(|it| it.has_diverged)
-                    || result.is_ok() && living.iter().any(may_warn),
+                    || (result.is_ok() || !to.can_rewrite()) && living.iter().any(may_warn),
                 "{result:?}"
             );
             copy = format!("{original}-{step}");

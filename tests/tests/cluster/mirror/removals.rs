@@ -140,10 +140,13 @@ fn a_key_whose_tombstone_was_compacted_is_removed_or_reported(store: &dyn Store)
     [("ann", ""), ("bob", "4")].into_iter().for_each(put);
     server.ok("POST /v1/compact/s", DROP_TOMBSTONES);
     let expected = match store.can_rewrite() {
-        true => (false, "34"),
-        false => (true, "1234"),
+        true => (Ok(()), "34"),
+        false => (Err(ErrorKind::Conflict), "123"),
     };
-    assert_eq!((run(), &*values(&store.home("shop/streams/s"))), expected);
+    for _ in 0..2 {
+        let result = copy_once(local(root.path()), store.home("shop"));
+        assert_eq!((result, &*values(&store.home("shop/streams/s"))), expected);
+    }
 }
 
 #[test]

@@ -39,7 +39,7 @@ impl LiveKeys {
 }
 
 impl Pair {
-    /// Removes the records of deleted keys from the copy, or warns that they stay. `missed` is why the copy will lack
+    /// Removes the records of deleted keys from the copy, or refuses to continue it. `missed` is why the copy will lack
     /// some records. Call this before appending their gap, so that an interrupted mirror calls it again.
     pub(super) fn remove_deleted_keys(&mut self, missed: GapCause) -> Result<()> {
         let deleted = self.find_deleted_keys(missed)?;
@@ -53,8 +53,8 @@ impl Pair {
             if record.key().is_some_and(|it| deleted.contains(it)) {
                 offsets.push(record.offset());
                 if !may_remove || offsets.len() > REMOVED_MAX {
-                    self.warnings.insert(MISSED_DELETIONS);
-                    return Ok(());
+                    // After a mere warning, the next run would call the copy up to date.
+                    return Err(self.differs("it has keys that the original has deleted"));
                 }
             }
         }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use proglog::{GapCause, Offset, SegmentSummary};
 use serde::Deserialize;
 
-use super::{ChangedFiles, LiveKeys, Pair, modified};
+use super::{ChangedFiles, LiveKeys, Pair, modified, warnings::UNREDACTED};
 use crate::{
     Result,
     log::Redacted,
@@ -99,6 +99,7 @@ impl Pair {
                 "record {offset} was redacted, but {} cannot remove it; mirror to a new name, and delete this copy",
                 self.to
             ));
+            self.warnings.insert(UNREDACTED);
             return Ok(());
         }
         self.open_copy()?;

@@ -6,6 +6,7 @@ use super::{Mirror, Pair};
 
 pub(super) const MISSED_DELETIONS: &str = "may have keys that the original has deleted, because records were removed before \
     they were copied; later runs will not repeat this warning; for an exact copy, mirror to a new name or directory";
+pub(super) const UNREDACTED: &str = "keeps records that the original has removed by redaction";
 const UNRELATED: &str = "was not empty, and had no record or stream in common with the original; check that it is the \
     right destination";
 const LEFT_OVER: &str = "has streams that the original lacks, and redactions do not reach them; delete them if they are \
