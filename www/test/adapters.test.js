@@ -475,6 +475,25 @@ test("React: each store that cannot read the summary has the error", async (t) =
   }
 });
 
+test("Yjs: a provider can be disconnected after a logout, and after it is destroyed", async () => {
+  const { provider, replica } = await openDoc("left", "leaver", { online: false });
+  await Replica.removeAll({ directory: join(scratch.path, "leaver") });
+  await becomes(() => replica.status.error?.kind, "Closed");
+  assert.doesNotThrow(() => provider.disconnect());
+  await provider.destroy();
+  assert.doesNotThrow(() => provider.disconnect());
+});
+
+test("TanStack DB: a removal on the server does not rewrite the other rows", async () => {
+  const { todos, replica } = await openTodos("untouched", "ann");
+  await todos.insert([todo(1, "milk"), todo(2, "eggs")]).isPersisted.promise;
+  await replica.settled();
+  const row = todos.get(2);
+  await request("DELETE", "records/untouched?offset=0");
+  await becomes(() => todos.size, 1);
+  assert.equal(todos.get(2), row);
+});
+
 test("TanStack DB: a copy of a row is stored without the virtual fields", async () => {
   const { todos, replica } = await openTodos("copied", "ann");
   await todos.insert(todo(1, "milk")).isPersisted.promise;

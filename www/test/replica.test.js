@@ -9,9 +9,10 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { decodeFrames, encodeBatch } from "../frame.js";
 import { Log } from "../src/node.js";
-import { openStorage } from "../src/node/hub.js";
+import { homeOf, openStorage } from "../src/node/hub.js";
 import { Device, Replica } from "../src/node/replica.js";
 import { Hub } from "../src/replica/hub.js";
+import { nameOf } from "../src/replica/options.js";
 import { encode, recordsIn } from "../src/replica/records.js";
 import { PROGRAM } from "./program.js";
 import { admin, ask, backUp, createAgain, damage, disconnect, filesWith, hasRecords, intercept, messages, open, restore } from "./replicas.js";
@@ -121,6 +122,22 @@ test("its decoder agrees with that of the log", () => {
   const frames = encodeBatch(records, 0);
   const fields = (/** @type {any} */ { value, key, headers, timestampMs }) => [value, key && `${Buffer.from(key)}`, headers, timestampMs];
   assert.deepEqual(recordsIn(frames).map(fields).map((all) => all.slice(0, 3)), decodeFrames(frames).map(fields).map((all) => all.slice(0, 3)));
+});
+
+test("a replica that an earlier version has stored for a name with `..` can be removed", async () => {
+  const [streams, directory] = [`${server.url}v1/stream`, join(scratch.path, "dotted")];
+  const hub = await (await homeOf({ directory })).connect();
+  for (const [value, url] of Object.entries({ unwanted: `${streams}/a/../b`, bystander: `${streams}/b` })) {
+    const target = { url, name: await nameOf(url) };
+    await hub.call("attach", [target, { id: value }, "create"]);
+    await hub.call("append", [[{ target, id: "r.0", entries: encode([{ id: "r.0", value }]) }]]);
+  }
+  await hub.call("close", []);
+  hub.end();
+  const counts = () => ["unwanted", "bystander"].map((value) => filesWith("dotted", value).length);
+  assert.deepEqual(counts(), [1, 1]);
+  await Replica.remove(`${streams}/a/..%2Fb`, { directory });
+  assert.deepEqual(counts(), [0, 1]);
 });
 
 test("bad arguments are refused, and say what to do", async () => {

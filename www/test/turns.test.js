@@ -546,6 +546,13 @@ test("a question whose response was lost is in the chat once, although the datab
   await show([tab], "ready", "a", "A!");
 });
 
+test("a resume just before `follow`, as with `resume: true`, leaves the chat to the follower", async (t) => {
+  const transport = new ProglogChatTransport({ fetch: async () => new Response("down", { status: 503 }) });
+  const resumed = transport.reconnectToStream({ chatId: "both" });
+  t.after(transport.follow({ id: "both", messages: [], resumeStream: async () => {} }));
+  assert.equal(await resumed, null);
+});
+
 describe("a request without a response", () => {
   /**
    * Opens a tab whose first request with this method hangs.

@@ -163,8 +163,7 @@ class Rows {
   #show(name) {
     const entry = this.#pending.get(name) ?? this.#confirmed.get(name);
     const shown = this.#shown.get(name);
-    // Equal ids would prove nothing: the id of a backend's record is its offset, which a replaced stream uses again.
-    if (entry === shown?.entry) return [];
+    if (isSameRecord(entry, shown?.entry)) return [];
     const row = entry && this.#rowOf(entry);
     if (entry && row) this.#shown.set(name, { entry, key: row.key });
     else this.#shown.delete(name);
@@ -207,6 +206,25 @@ class Rows {
     const which = entry.key === undefined ? entry.id : `of the key ${JSON.stringify(entry.key)}`;
     // Defer `onError`, so that an exception in it does not stop the collection.
     queueMicrotask(() => this.#onError(new ProglogError("InvalidArgument", `the collection leaves out the record ${which}: ${reason}`), entry));
+  }
+}
+
+/**
+ * Recognises the records that a reset repeats, as after each compaction. Equal ids are not enough: the id of a backend's
+ * record is its offset, which a replaced stream uses again.
+ *
+ * @param {Entry | undefined} entry
+ * @param {Entry | undefined} shown
+ */
+function isSameRecord(entry, shown) {
+  if (entry === shown) return true;
+  if (!entry || !shown) return false;
+  if (entry.id !== shown.id || entry.isPending !== shown.isPending || entry.timestampMs !== shown.timestampMs) return false;
+  try {
+    return JSON.stringify(entry.value) === JSON.stringify(shown.value);
+  } catch {
+    // `parse` has changed the value in place, for example by adding a bigint.
+    return false;
   }
 }
 

@@ -144,7 +144,12 @@ export class ProglogProvider extends Connector {
   /** Stops using the network. Changes are still stored on this device. */
   disconnect() {
     this.#isOnline = false;
-    this.#replica?.disconnect();
+    try {
+      this.#replica?.disconnect();
+    } catch (error) {
+      // A component's cleanup may call this after a logout, or after `destroy`.
+      if (/** @type {{ kind?: string }} */ (error).kind !== "Closed") throw error;
+    }
     this.#closePresence().catch(this.#fail);
   }
 

@@ -8,7 +8,7 @@ import { callBack } from "./callbacks.js";
 import { Client } from "./client.js";
 import { Drain } from "./drain.js";
 import { Codec, asList, summaryOf } from "./entries.js";
-import { NEW_TOKEN, checkReplicaOptions, creationOf, targetOf } from "./options.js";
+import { NEW_TOKEN, checkReplicaOptions, creationOf, storedTargetOf, targetOf } from "./options.js";
 import { NO_BYTES, encode } from "./records.js";
 import { Status as Observed, attempt } from "./status.js";
 import { Watch } from "./watch.js";
@@ -518,7 +518,7 @@ export class ReplicaBase {
 export async function remove(url, options, homeOf) {
   checkReplicaOptions(options);
   const run = async () => {
-    const prefix = url === null ? "" : (await targetOf(url)).name;
+    const prefix = url === null ? "" : (await storedTargetOf(url)).name;
     const client = await Client.take(await homeOf(options));
     await client.idle().then(() => client.connection.call("remove", [prefix])).finally(() => client.release());
   };

@@ -83,6 +83,20 @@ export async function nameOf(text) {
 
 /** @param {string | URL} given @param {boolean} [isPrefix] */
 export async function targetOf(given, isPrefix = false) {
+  const target = await storedTargetOf(given, isPrefix);
+  // A request would resolve a decoded `..`, and reach another stream. A prefix's last part may be incomplete.
+  const hasDotSegment = /\/\.\.?\//.test(isPrefix ? target.url : `${target.url}/`);
+  if (hasDotSegment) throw invalid("a part of the stream's name is `.` or `..`; give another name");
+  return target;
+}
+
+/**
+ * Like `targetOf`, but allows `.` and `..` in the name, because versions up to 0.5.0 have stored such replicas.
+ *
+ * @param {string | URL} given
+ * @param {boolean} [isPrefix]
+ */
+export async function storedTargetOf(given, isPrefix = false) {
   let url = "";
   try {
     const { origin, pathname, username } = new URL(given, globalThis.location?.href);
@@ -91,9 +105,6 @@ export async function targetOf(given, isPrefix = false) {
   } catch {
     // `url` stays empty, and is rejected below.
   }
-  // A request would resolve a decoded `..`, and reach another stream. A prefix's last part may be incomplete.
-  const hasDotSegment = /\/\.\.?\//.test(isPrefix ? url : `${url}/`);
-  if (hasDotSegment) throw invalid("a part of the stream's name is `.` or `..`; give another name");
   if (isPrefix) {
     if (!/^https?:.*\/v1\/stream\//.test(url) || url.endsWith("*")) throw invalid("`keep` must be the beginning of the streams' URLs, like https://logs.example/v1/stream/notes/");
     return { url, name: (await nameOf(url)) + FEED };

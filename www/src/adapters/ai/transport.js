@@ -179,7 +179,9 @@ export class ProglogChatTransport {
     const { chatId, abortSignal } = request;
     const [activity, ageMs] = [this.#activity(chatId), performance.now() - this.#loadedMs];
     const { sending } = activity;
-    if (sending) await within({ signals: [abortSignal], ms: activity.timing.timeoutMs }, () => sending).catch(() => {});
+    const responded = sending && within({ signals: [abortSignal], ms: activity.timing.timeoutMs }, () => sending).catch(() => {});
+    // Yield even without a question: `resume: true` calls this just before the effect that calls `follow`.
+    await responded;
     const grant = activity.follower ? activity.follower.running() : await this.#grant(request);
     if (activity.sending !== sending) {
       // A new question was sent meanwhile. Wait for the abort: returning now would make the SDK report "ready" too early.
