@@ -224,7 +224,11 @@ fn list_and_configure_include_the_journal_of_a_killed_server() {
 fn commands_name_the_checkpoint_after_a_kill(engine: &str) {
     let Frozen { mut site, old, new } = Frozen::new(engine);
     assert_writers_are_refused(engine, &site, &["absent"]);
+    // The new stream has no directory yet, but must not be reported as missing.
+    let redact_new = |site: &Site| site.run("redact", &[&site.file(&new, ""), &"0"]).0;
+    assert_eq!(redact_new(&site), 5);
     site.end(Signal::KILL);
+    assert_eq!(redact_new(&site), 5);
     let (old_dir, new_dir, copy) = (
         site.file(&old, ""),
         site.file(&new, ""),

@@ -24,6 +24,7 @@ use crate::{
     },
     streams::standalone::catalog::listed_names,
     tools::{
+        backlog::is_being_created,
         journal::check_server,
         verify::{DISK, home_at},
     },
@@ -138,9 +139,15 @@ impl StreamPath {
         if !self.server.join(CATALOG_FILE).exists() || !self.may_have_relatives() {
             return Ok(None);
         }
+        // A new stream may be only in the journal. Look there first, because a checkpoint may be writing its files.
+        let is_missing = || {
+            check_server(&self.server).is_ok()
+                && !is_being_created(&self.directory)
+                && !has_log(&self.directory)
+        };
         match self.open_server(kind, Mode::Write) {
             // Only a stream without a log needs the server's lock.
-            Err(error) if error.kind() == ErrorKind::Locked => {
+            Err(error) if error.kind() == ErrorKind::Locked && is_missing() => {
                 let message = format!(
                     "there is no stream {:?}; to redact in a deleted stream, give its URL or stop the server",
                     self.name
