@@ -3,7 +3,7 @@
 use std::{ops::ControlFlow, path::Path, process::Command};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use proglog::{Log, Offset, Options, Record};
+use proglog::{Log, NewRecord, Offset, Options, Record};
 use proglog_harness::Server;
 use proglog_host::{EngineKind, ErrorKind, Home, Mirror, Mode};
 use serde_json::json;
@@ -147,6 +147,27 @@ fn a_key_whose_tombstone_was_compacted_is_removed_or_reported(store: &dyn Store)
         let result = copy_once(local(root.path()), store.home("shop"));
         assert_eq!((result, &*values(&store.home("shop/streams/s"))), expected);
     }
+}
+
+#[test]
+fn damage_to_a_copied_record_does_not_stop_the_search_for_deleted_keys() {
+    let [from, to] = [(); 2].map(|()| tempdir().unwrap());
+    let run = || copy_warns_of_keys(local(from.path()), local(to.path()));
+    let log = Log::open(&from, Options::new().segment_bytes_max(40)).unwrap();
+    for key in ["ann", "bob"] {
+        log.append(NewRecord::new(key).key(key)).unwrap();
+    }
+    assert!(!run());
+    log.append_batch(["secret", "!"]).unwrap();
+    log.redact(Offset(2)).unwrap();
+    log.close().unwrap();
+    let store = from.path().join("0.store");
+    let mut bytes = std::fs::read(&store).unwrap();
+    let at = bytes.windows(3).position(|it| it == b"ann").unwrap();
+    bytes[at] ^= 1;
+    std::fs::write(store, bytes).unwrap();
+    assert!(!run());
+    assert_eq!(values(&local(to.path())), "annbob!");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use proglog::{Clock, GapCause, Offset};
 
 use super::{Pair, warnings::MISSED_DELETIONS};
 use crate::{
-    Engine, Result,
+    Engine, ErrorKind, Result,
     metadata::{config::Config, summary},
 };
 
@@ -36,6 +36,10 @@ impl LiveKeys {
         }
         Ok(())
     }
+}
+
+fn is_damaged<T>(read: &Result<T>) -> bool {
+    matches!(read, Err(error) if error.kind() == ErrorKind::Corrupt)
 }
 
 impl Pair {
@@ -81,11 +85,14 @@ impl Pair {
         {
             absent.retain(|_, offset| *offset >= lowest);
         }
-        let mut records = source.scan(lowest);
+        let (mut records, mut has_skipped) = (source.scan(lowest), false);
         while !absent.is_empty()
             && let Some(record) = records.next()
         {
-            if let Some(key) = record?.key() {
+            if is_damaged(&record) && !has_skipped {
+                // Damage to a copied record must not stop the mirror. Only uncopied records can have newer values.
+                (records, has_skipped) = (source.scan(self.next()?.max(lowest)), true);
+            } else if let Some(key) = record?.key() {
                 absent.remove(key);
             }
         }
@@ -94,10 +101,11 @@ impl Pair {
             if offset < lowest {
                 // The record must stay if it has only aged out, and go if its key was deleted. Nothing tells which.
                 self.warnings.insert(MISSED_DELETIONS);
-            } else if source
-                .locate(offset)?
-                .gap
-                .is_some_and(|it| it.cause == GapCause::Compacted)
+            } else if let location = source.locate(offset)
+                && !is_damaged(&location)
+                && location?
+                    .gap
+                    .is_some_and(|it| it.cause == GapCause::Compacted)
             {
                 deleted.insert(key.to_vec());
             }
