@@ -221,14 +221,25 @@ fn list_and_configure_include_the_journal_of_a_killed_server() {
     }
 }
 
+#[test]
+fn a_redaction_does_not_call_a_journaled_stream_missing() {
+    let site = Site::new("native", &[]);
+    site.create("listed", &[], "0");
+    // Without a catalog, the command would wait for the suspended server.
+    eventually("the catalog", || {
+        site.dir.join("streams.catalog").exists().then_some(())
+    });
+    let Frozen { mut site, new, .. } = Frozen::of(site);
+    let stream = site.file(&new, "");
+    assert_eq!(site.run("redact", &[&stream, &"0"]).0, 5);
+    site.end(Signal::KILL);
+    assert_eq!(site.run("redact", &[&stream, &"0"]).0, 5);
+}
+
 fn commands_name_the_checkpoint_after_a_kill(engine: &str) {
     let Frozen { mut site, old, new } = Frozen::new(engine);
     assert_writers_are_refused(engine, &site, &["absent"]);
-    // The new stream has no directory yet, but must not be reported as missing.
-    let redact_new = |site: &Site| site.run("redact", &[&site.file(&new, ""), &"0"]).0;
-    assert_eq!(redact_new(&site), 5);
     site.end(Signal::KILL);
-    assert_eq!(redact_new(&site), 5);
     let (old_dir, new_dir, copy) = (
         site.file(&old, ""),
         site.file(&new, ""),
