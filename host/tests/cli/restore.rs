@@ -686,8 +686,10 @@ fn a_repeated_restore_keeps_stray_logs_but_no_partial_streams() {
     succeed(&site, "restore", &[&snapshot, &"--dir", &site.dir]);
     assert_eq!(
         logs.map(|it| it.join("0.store").exists()),
-        [true, false, true]
+        [true, false, false]
     );
+    let moved = site.dir.join("streams/Strays/from-partial/inner");
+    assert!(moved.join("0.store").exists());
 }
 
 #[test]
