@@ -1,4 +1,4 @@
-# An image with the server, which keeps its logs in the volume /data: see docs/containers.md.
+# An image with the server, which keeps its logs in the volume /data: see docs/operate/containers.md.
 # packaging/test-image tests the last stage.
 FROM rust:1.95-slim-bookworm AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends musl-tools
@@ -17,7 +17,7 @@ RUN groupadd --system --gid 999 proglog && useradd --system --uid 999 --gid 999 
 # Kubernetes can check `runAsNonRoot` only for a number.
 USER 999:999
 VOLUME /data
-# Other machines can reach the container only through a port that is published. See docs/server.md, "Who may use it".
+# Other machines can reach the container only through a port that is published. See docs/operate/server.md, "Who may use it".
 ENV PROGLOG_DIR=/data PROGLOG_LISTEN=0.0.0.0:8080
 EXPOSE 8080
 COPY packaging/healthcheck /usr/local/bin/proglog-healthcheck

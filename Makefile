@@ -197,7 +197,7 @@ SUBJECTS ?=
 PORT ?=
 
 # A thousand readers need more file descriptors than the usual soft limit.
-bench-server: ## compare the server with its peer, Redis and NATS, and write docs/benchmarks.md (ROWS=, SUBJECTS=, PAIRED=, AGAINST=)
+bench-server: ## compare the server with its peer, Redis and NATS, and write docs/performance.md (ROWS=, SUBJECTS=, PAIRED=, AGAINST=)
 bench-nats: ## measure the nats engine beside the native one and a bare NATS client (ROWS=, SUBJECTS=, ROUNDS=)
 bench-postgres: ## measure the postgres engine beside a bare client, and with a million streams (ROWS=, ROUNDS=, STREAMS=)
 bench-server: TOOLS = peer redis npm

@@ -1,4 +1,4 @@
-//! A thread waits for records that another one appends. docs/rust.md shows this program.
+//! A thread waits for records that another one appends. docs/embed/rust.md shows this program.
 
 use std::{thread, time::Duration};
 

@@ -1,4 +1,4 @@
-//! The functions that the module exports. `docs/module.md` describes them.
+//! The functions that the module exports. `docs/embed/module.md` describes them.
 //!
 //! Each function only converts numbers to the arguments of a [`Session`], and the result to a number. In the source
 //! their names begin with `proglog_`, because `read`, `open` and `close` would replace functions of the C library. The

@@ -1,4 +1,4 @@
-// Calls the exports of the wasm module, which the native program calls too. docs/module.md describes them.
+// Calls the exports of the wasm module, which the native program calls too. docs/embed/module.md describes them.
 
 import { toBytes } from "../frame.js";
 import { checkDurability } from "./check.js";

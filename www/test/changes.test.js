@@ -560,7 +560,7 @@ const SQLITE = `
   }`;
 
 test("the guide's program finds notes through changes", async () => {
-  const guide = readFileSync(new URL("../../docs/changes.md", import.meta.url), "utf8");
+  const guide = readFileSync(new URL("../../docs/apps/changes.md", import.meta.url), "utf8");
   const [code = "", ...others] = guide.match(/(?<=^```js\n).*?(?=^```)/gms) ?? [];
   assert.deepEqual(others, []);
   const program = code

@@ -34,7 +34,7 @@ before(async () => {
 after(() => browser.close());
 
 test("the manual's code is that of the example", () => {
-  const blocks = [...readFileSync(join(WWW, "../docs/ai.md"), "utf8").matchAll(/^```js\n(.*?)^```/gms)];
+  const blocks = [...readFileSync(join(WWW, "../docs/apps/ai.md"), "utf8").matchAll(/^```js\n(.*?)^```/gms)];
   assert.equal(blocks.length, 2);
   const example = source("backend.js") + source("main.tsx");
   for (const line of blocks.flatMap(([, block = ""]) => block.split("\n"))) assert.ok(example.includes(line.replace(/ \/\/ .*/, "").trim()), line);

@@ -51,7 +51,7 @@ export function modelled(parts, options, uiOptions) {
   };
 }
 
-/** The routes of docs/ai.md, for one chat. Each request gets a new `Answers`, as in serverless functions. */
+/** The routes of docs/apps/ai.md, for one chat. Each request gets a new `Answers`, as in serverless functions. */
 export class Backend {
   who = { user: "alice", chat: crypto.randomUUID() };
   /** The app's database. @type {Message[]} */

@@ -1,4 +1,4 @@
-// Runs the app of docs/offline.md, the READMEs' shared lists, and the adapters in real browsers, through bundlers.
+// Runs the app of docs/apps/offline.md, the READMEs' shared lists, and the adapters in real browsers, through bundlers.
 
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
@@ -19,7 +19,7 @@ import { IN_CHROMIUM, Site, originOf, serve } from "./site.js";
 
 const WWW = fileURLToPath(new URL("..", import.meta.url));
 const VITE = join(WWW, "node_modules/vite/bin/vite.js");
-const MANUAL = readFileSync(join(WWW, "../docs/offline.md"), "utf8");
+const MANUAL = readFileSync(join(WWW, "../docs/apps/offline.md"), "utf8");
 const README = readFileSync(join(WWW, "README.md"), "utf8");
 
 const scratch = new Scratch();

@@ -69,7 +69,7 @@ export async function passSuiteBalanced(t, engine, scratch) {
   const servers = await Promise.all([start(), start(), start()]);
   t.after(() => scratch.remove());
   const hosts = servers.map((it) => new URL(it.url).host);
-  const config = documented("haproxy", "scaling").replace(/10\.0\.0\.\d+:8080/g, () => hosts.shift() ?? "");
+  const config = documented("haproxy", "operate/scaling").replace(/10\.0\.0\.\d+:8080/g, () => hosts.shift() ?? "");
   equal(hosts.length, 0);
   const balancer = await startProxy("haproxy", config, servers[0]?.url ?? "");
   t.after(balancer.stop);

@@ -16,7 +16,7 @@ import { PROGRAM, Scratch, Server, startNats } from "./program.js";
 
 /** @typedef {import("node:test").TestContext} Context */
 
-const MANUAL = readFileSync(new URL("../../docs/providers.md", import.meta.url), "utf8");
+const MANUAL = readFileSync(new URL("../../docs/security/providers.md", import.meta.url), "utf8");
 const [RSA, CURVE, EDWARDS] = [newKey("rsa=", "RS256"), newKey("curve"), newKey("edwards", "EdDSA")];
 const ANN = { iss: "id", aud: "logs", sub: "ann" };
 const FOR_ANN = ["--jwt-issuer", "id", "--jwt-audience", "logs", "--jwt-admin", "*"];

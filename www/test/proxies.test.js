@@ -146,7 +146,7 @@ async function reachesLiveReaders(t, startFront, hasTokens = false) {
 
 // Run separately from the test with a thousand readers, which could delay an append until the long polls time out.
 describe("live routes", { concurrency: 3, timeout: 180_000 }, () => {
-  for (const [kind, page] of /** @type {const} */ ([["nginx", "proxies"], ["nginx", "tokens"], ["nginx", "offline"], ["haproxy", "proxies"], ["haproxy", "scaling"], ["varnish", "proxies"]])) {
+  for (const [kind, page] of /** @type {const} */ ([["nginx", "operate/proxies"], ["nginx", "security/tokens"], ["nginx", "apps/offline"], ["haproxy", "operate/proxies"], ["haproxy", "operate/scaling"], ["varnish", "operate/proxies"]])) {
     const config = documented(kind, page)
       .replace(/listen 443.*?\.key;/s, "listen 80;")
       .replace(/^.*:3000.*$/m, "")
@@ -362,7 +362,7 @@ describe("proxies", { concurrency: true, timeout: 180_000 }, () => {
 });
 
 test("the manual's balancer sends requests to each server in turn, even while their checks wait for an election", async (t) => {
-  let config = documented("haproxy", "scaling");
+  let config = documented("haproxy", "operate/scaling");
   const checked = [];
   for (const name of ["a", "b", "c"]) {
     const server = createServer(({ url }, response) => {

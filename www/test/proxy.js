@@ -26,7 +26,7 @@ export const BARE = {
  * @param {Kind} kind
  * @param {string} [page]
  */
-export function documented(kind, page = "proxies") {
+export function documented(kind, page = "operate/proxies") {
   const manual = readFileSync(new URL(`../../docs/${page}.md`, import.meta.url), "utf8");
   return manual.split(`\`\`\`${kind === "varnish" ? "vcl" : kind}\n`)[1]?.split("```")[0] ?? fail(kind);
 }

@@ -765,7 +765,7 @@ test("a backend that stops gracefully finishes the answer that a page is reading
 });
 
 test("the manual's routes for Next.js work, and so does its code for the app's database", async () => {
-  const manual = readFileSync(new URL("../../docs/ai.md", import.meta.url), "utf8");
+  const manual = readFileSync(new URL("../../docs/apps/ai.md", import.meta.url), "utf8");
   const [routes = "", stored = ""] = [...manual.matchAll(/^```ts\n(.*?)^```/gms)].map(([, block = ""]) => transformSync(block, { loader: "ts", format: "cjs" }).code);
   const run = (/** @type {string} */ code, /** @type {object} */ scope) => new Function(...Object.keys(scope), code)(...Object.values(scope));
   const model = new Echo();

@@ -1,4 +1,4 @@
-// Runs the example "A stream for every user" of docs/tokens.md in Chromium, behind nginx.
+// Runs the example "A stream for every user" of docs/security/tokens.md in Chromium, behind nginx.
 
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
@@ -11,7 +11,7 @@ import { PROGRAM, Scratch, Server } from "./program.js";
 import { startProxy } from "./proxy.js";
 import { launch } from "./site.js";
 
-const MANUAL = readFileSync(new URL("../../docs/tokens.md", import.meta.url), "utf8");
+const MANUAL = readFileSync(new URL("../../docs/security/tokens.md", import.meta.url), "utf8");
 const NGINX = MANUAL.split("```nginx\n")[1]?.split("```")[0] ?? assert.fail("the manual has no nginx block");
 const BACKEND = readFileSync(new URL("../examples/users/backend.mjs", import.meta.url), "utf8");
 const WORDS = "Each of these words arrives once, whatever happens on its way.".split(" ");

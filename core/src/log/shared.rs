@@ -1,7 +1,7 @@
 //! The components of an open log. Each owns its state and its lock, and calls only components that come later in the
 //! fields of [`Shared`]. If a component needs work from an earlier one, it returns that to its caller.
 //!
-//! Locks follow the same order, so a component can call downwards while it holds its own. `docs/architecture.md` has
+//! Locks follow the same order, so a component can call downwards while it holds its own. `docs/internals/architecture.md` has
 //! the exceptions.
 
 pub(super) mod age_clock;

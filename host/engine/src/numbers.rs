@@ -1,6 +1,6 @@
 //! The numbers that version a stream. Each has its own type, so that none can be taken for another.
 //!
-//! All are stored and sent as plain numbers. `docs/architecture.md` has them in one table.
+//! All are stored and sent as plain numbers. `docs/internals/architecture.md` has them in one table.
 
 use std::{fmt, num::NonZero};
 

@@ -5,7 +5,7 @@
 //!
 //! Every line of a file is appended once and in order, even if the follower or the log's server is killed, and
 //! regardless of how the file is rotated meanwhile. If the remaining files make that impossible, a *note* (a warning)
-//! names the file and says that lines may be missing or repeated. `docs/limits.md` lists the few undetectable losses.
+//! names the file and says that lines may be missing or repeated. `docs/reference/limits.md` lists the few undetectable losses.
 //!
 //! # Positions
 //!

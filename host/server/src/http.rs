@@ -1,7 +1,7 @@
 //! The HTTP server. It offers the API of the book *Distributed Services with Go* at `/`, streams through the Durable
 //! Streams protocol, whole records at `/v1/records`, gRPC, and a web page.
 //!
-//! `docs/http.md` in the repository describes the routes and their errors. A running server describes them at
+//! `docs/reference/http.md` in the repository describes the routes and their errors. A running server describes them at
 //! `/openapi.json`.
 
 mod access;

@@ -16,7 +16,7 @@ use crate::cli::{
 };
 
 /// The exit codes of all verbs, for `proglog help` and the manual pages. A test compares them with the table in
-/// docs/command-line.md.
+/// docs/cli/command-line.md.
 pub(crate) const EXIT_CODES: &str = "\
 Exit codes:
     0  success, also if the reader of the output stopped early

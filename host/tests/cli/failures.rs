@@ -171,11 +171,14 @@ fn help_has_examples_for_every_verb_and_exit_codes_once() {
         assert!(details.len() > text.len(), "{details}");
     }
 
-    let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/command-line.md");
+    let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/cli/command-line.md");
     let manual = fs::read_to_string(manual).unwrap();
     for (code, meaning) in codes {
         let row = format!("| {code} | {meaning} |\n");
-        assert!(manual.contains(&row), "docs/command-line.md has no {row}");
+        assert!(
+            manual.contains(&row),
+            "docs/cli/command-line.md has no {row}"
+        );
     }
 }
 

@@ -105,14 +105,26 @@ impl Page {
 
 /// Returns README.md, the README of the library and the pages in `docs/`.
 fn pages() -> Vec<Page> {
-    let docs = fs::read_dir(Path::new(ROOT).join("docs")).unwrap();
-    let names = docs.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let names = names.filter(|name| Path::new(name).extension().is_some_and(|it| it == "md"));
-    let mut docs: Vec<String> = names.map(|name| format!("docs/{name}")).collect();
+    let mut docs = pages_below("docs");
     docs.sort();
     let mut pages = vec![Page::read("README.md"), Page::read("core/README.md")];
     pages.extend(docs.iter().map(|name| Page::read(name)));
     pages
+}
+
+/// Returns the paths of the Markdown files in a directory and its subdirectories.
+fn pages_below(directory: &str) -> Vec<String> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(Path::new(ROOT).join(directory)).unwrap() {
+        let path = entry.unwrap().path();
+        let name = format!("{directory}/{}", path.file_name().unwrap().display());
+        if path.is_dir() {
+            names.extend(pages_below(&name));
+        } else if path.extension().is_some_and(|it| it == "md") {
+            names.push(name);
+        }
+    }
+    names
 }
 
 fn read(name: &str) -> String {
@@ -126,19 +138,19 @@ fn every_block_is_tried() {
             let is_tried = match &*block.language {
                 "text" | "sh" | "toml" | "rust" | "console" => true,
                 // www/test/users.test.js runs this block.
-                "nginx" if page.name == "docs/tokens.md" => true,
+                "nginx" if page.name == "docs/security/tokens.md" => true,
                 // www/test/offline.test.js runs these blocks.
-                "js" | "html" | "nginx" if page.name == "docs/offline.md" => true,
+                "js" | "html" | "nginx" if page.name == "docs/apps/offline.md" => true,
                 // www/test/chat.test.js runs the example that has these lines.
-                "js" if page.name == "docs/ai.md" => true,
+                "js" if page.name == "docs/apps/ai.md" => true,
                 // www/test/changes.test.js runs this block.
-                "js" if page.name == "docs/changes.md" => true,
+                "js" if page.name == "docs/apps/changes.md" => true,
                 // www/test/turns.test.js runs these blocks.
-                "ts" if page.name == "docs/ai.md" => true,
+                "ts" if page.name == "docs/apps/ai.md" => true,
                 // www/test/balanced.test.js runs this block.
-                "haproxy" if page.name == "docs/scaling.md" => true,
+                "haproxy" if page.name == "docs/operate/scaling.md" => true,
                 // www/test/proxies.test.js runs these blocks.
-                "nginx" | "haproxy" | "vcl" => page.name == "docs/proxies.md",
+                "nginx" | "haproxy" | "vcl" => page.name == "docs/operate/proxies.md",
                 // www/test/offline.test.js runs this block in a browser.
                 "js" => page.name == "README.md",
                 _ => false,

@@ -24,7 +24,7 @@ on_both_engines!(
     a_second_snapshot_has_the_sizes_and_times_of_the_first,
 );
 
-const GUIDE: &str = include_str!("../../../docs/backup.md");
+const GUIDE: &str = include_str!("../../../docs/operate/backup.md");
 
 /// Returns a running server with the streams `a` and `shop/b`, and a snapshot that lacks their last message.
 fn with_snapshot(engine: &str) -> (Site, std::path::PathBuf) {
@@ -363,7 +363,7 @@ fn the_guides_restore_works_on_a_mount_point(engine: &str) {
 
 #[test]
 fn no_guide_passes_a_glob_of_streams_or_edits_their_files() {
-    for page in [GUIDE, include_str!("../../../docs/full-disk.md")] {
+    for page in [GUIDE, include_str!("../../../docs/operate/full-disk.md")] {
         assert!(!page.contains("streams/") && !page.contains(".json"));
     }
 }

@@ -1,6 +1,6 @@
 //! Compares the server with its peers on Linux. Each message is durable when it is acknowledged.
 //!
-//! `docs/benchmarks.md` describes the method, and `--help` the arguments.
+//! `docs/performance.md` describes the method, and `--help` the arguments.
 
 mod arguments;
 mod backend;

@@ -16,7 +16,7 @@ use crate::{
     tally::{Figure, Figures},
 };
 
-const DOCUMENT: &str = "docs/benchmarks.md";
+const DOCUMENT: &str = "docs/performance.md";
 const BEGIN: &str = "<!-- Written by `make bench-server`: begin -->\n";
 const END: &str = "<!-- Written by `make bench-server`: end -->\n";
 const PLOTS: &str = "tests/bench-server/plots";

@@ -95,7 +95,7 @@ fn head(run: &Run) -> String {
     format!(
         "# Benchmarks\n\n\
          `{command}` wrote this page in {} min {} s. It compares proglog with other logs and databases, and with\n\
-         *floors*, which do only what any log has to do. [docs/benchmarks.md](docs/benchmarks.md) says where proglog\n\
+         *floors*, which do only what any log has to do. [docs/performance.md](docs/performance.md) says where proglog\n\
          is behind and why, and measures the server and the browser.\n\n\
          | | |\n|-|-|\n\
          | machine | {} |\n| kernel | {} |\n| file system | {} |\n| compiler | {} |\n\

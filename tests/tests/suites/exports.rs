@@ -6,7 +6,7 @@ use proglog_host::{browser_wasm, guest_wasm};
 use proglog_wasm::abi::Status;
 use wasmparser::{CompositeInnerType, ExternalKind, Parser, Payload, TypeRef};
 
-const PAGE: &str = include_str!("../../../docs/module.md");
+const PAGE: &str = include_str!("../../../docs/embed/module.md");
 
 /// Returns the text in backticks below a heading of the manual's page, up to the next heading.
 fn code_below(heading: &str) -> impl Iterator<Item = &'static str> {

@@ -1,6 +1,6 @@
 //! The binary interface (ABI) between the module and its caller.
 //!
-//! Both builds of the module export their `memory` and the functions that `docs/module.md` describes. In the source
+//! Both builds of the module export their `memory` and the functions that `docs/embed/module.md` describes. In the source
 //! their names begin with `proglog_`, which the build removes. These types encode their arguments and results.
 //!
 //! The crate `proglog-wasm` implements the functions. A host needs only this crate to call them.

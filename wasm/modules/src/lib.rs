@@ -5,7 +5,7 @@
 //! assert_eq!(&proglog_modules::guest_wasm()[..4], b"\0asm");
 //! ```
 
-/// Returns the module for WASI hosts (wasm32-wasip1). `docs/module.md` describes its exports.
+/// Returns the module for WASI hosts (wasm32-wasip1). `docs/embed/module.md` describes its exports.
 #[must_use]
 pub fn guest_wasm() -> &'static [u8] {
     include_bytes!(concat!(env!("OUT_DIR"), "/proglog.wasm"))

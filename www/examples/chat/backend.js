@@ -1,4 +1,4 @@
-// The chat's backend. The repository's docs/ai.md says how to run it.
+// The chat's backend. The repository's docs/apps/ai.md says how to run it.
 
 import { serve } from "@hono/node-server";
 import { convertToModelMessages, streamText, toUIMessageStream } from "ai";

@@ -1,4 +1,4 @@
-"""The chat's backend in Python 3.11, for the same page. The repository's docs/ai.md says how to run it, and what it lacks."""
+"""The chat's backend in Python 3.11, for the same page. The repository's docs/apps/ai.md says how to run it, and what it lacks."""
 
 import asyncio, hashlib, itertools, json, logging, os, re, time, uuid, zlib
 

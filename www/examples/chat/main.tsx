@@ -1,4 +1,4 @@
-// A chat that all tabs and devices share, and whose answers survive a reload. The repository's docs/ai.md says how to run it.
+// A chat that all tabs and devices share, and whose answers survive a reload. The repository's docs/apps/ai.md says how to run it.
 // Add `?user=bob&chat=2` to its address for another chat.
 
 import { useChat } from "@ai-sdk/react";

@@ -1,4 +1,4 @@
-// A stream for every user, followed with EventSource. The repository's docs/tokens.md says how to run it.
+// A stream for every user, followed with EventSource. The repository's docs/security/tokens.md says how to run it.
 
 import { randomUUID } from "node:crypto";
 import { createServer } from "node:http";

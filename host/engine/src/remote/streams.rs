@@ -67,7 +67,7 @@ pub struct ListedStream {
     pub details: Map<String, Value>,
 }
 
-/// The response of `GET /v1/changes`, which `docs/http.md` describes.
+/// The response of `GET /v1/changes`, which `docs/reference/http.md` describes.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ChangedStreams {
@@ -153,7 +153,7 @@ impl StreamList {
     }
 }
 
-/// The settings of a new stream. Each is sent as an HTTP header, described in `docs/streams.md`.
+/// The settings of a new stream. Each is sent as an HTTP header, described in `docs/apps/streams.md`.
 #[derive(Debug, Default)]
 pub struct StreamSettings {
     /// `Content-Type`. The default is the type of a fork's source, or `application/octet-stream`.

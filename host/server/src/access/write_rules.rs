@@ -14,7 +14,7 @@ use crate::access::{LogName, covers};
 /// retention. Pass the rules to [`Streams::with_write_rules`](crate::Streams::with_write_rules).
 ///
 /// Authors and checks apply to JWTs and short-lived tokens. No rule applies to the log at `/`. A pattern is a stream's
-/// name, or a prefix followed by `*`. `docs/checks.md` in the repository describes the requests that a backend gets.
+/// name, or a prefix followed by `*`. `docs/security/checks.md` in the repository describes the requests that a backend gets.
 ///
 /// # Example
 ///

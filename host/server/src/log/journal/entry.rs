@@ -1,5 +1,5 @@
 //! The records of the journal. Their key is a letter for the kind, the log's id in 16 hexadecimal digits, and the log's
-//! name. docs/journal.md describes them.
+//! name. docs/internals/journal.md describes them.
 
 use std::{
     borrow::Cow,
