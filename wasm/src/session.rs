@@ -443,10 +443,7 @@ impl<S: Storage> Session<S> {
     ///
     /// The handle is invalid, or the log returns an error.
     pub fn roll(&mut self, handle: i32) -> Result<(), Box<Failure>> {
-        let log = log(&self.logs, handle)?;
-        // A roll makes all records visible, so deferred appends need their sync first.
-        log.sync()?;
-        Ok(log.roll()?)
+        Ok(log(&self.logs, handle)?.roll()?)
     }
 
     /// Calls [`Log::retained_from`]. A limit of 0 means no limit. `now_ms` 0 means that the time is unknown.

@@ -2,7 +2,6 @@
 // and never the active one.
 
 import { decodeFrames } from "../frame.js";
-import { checkDurability } from "./check.js";
 import { ProglogError } from "./error.js";
 import { reported } from "./report.js";
 
@@ -54,25 +53,10 @@ export function rollEarly(log, limits, bytesMax) {
   const isFull = bytes > (limits.segmentBytesMax || SEGMENT_BYTES_MAX);
   if (isFull || bytes < Math.max(bytesMax * ROLLED_PART, ROLLED_BYTES_MIN)) return;
   try {
-    writeBuffered(log);
     log.roll();
   } catch (error) {
     // Retention is the way to free space, so it must succeed on a full disk, also after a failed write.
     if (!(error instanceof ProglogError && ["StorageFull", "Poisoned"].includes(error.kind))) throw error;
-  }
-}
-
-/**
- * Writes the buffered records of a log that is not empty. On a full disk they stay buffered, whereas the sync of a roll
- * would lose them. The module has no call for this, but does it before it reports a conflict.
- *
- * @param {ExportedLog} log
- */
-function writeBuffered(log) {
-  try {
-    log.appendEntries(new Uint8Array(), checkDurability("written"), 0n);
-  } catch (error) {
-    if (!(error instanceof ProglogError && error.kind === "Conflict")) throw error;
   }
 }
 

@@ -109,6 +109,11 @@ impl<B: Backend> Log<B> {
     pub fn roll(&self) -> Result<()> {
         self.shared.finish_queued_async();
         self.shared.status.check_writable()?;
+        // On a full disk, this keeps the buffered records, whereas a failed sync would poison the log.
+        let writer = &self.shared.writer;
+        writer.flush_for_removal(&mut *writer.lock()?)?;
+        // A roll makes all records visible, so deferred appends need their sync first.
+        self.sync()?;
         Ok(self.shared.commit.seal_for_removal(&|_| true)?)
     }
 
