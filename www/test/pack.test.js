@@ -19,7 +19,7 @@ const TSC = join(WWW, "node_modules/typescript/bin/tsc");
 const HTML = '<!doctype html><title>app</title><script type="module" src="main.js"></script>';
 
 const BUNDLERS = readFileSync(join(WWW, "docs/bundlers.md"), "utf8");
-const PAGES = ["docs/log.md", "docs/bundlers.md", "docs/replicas.md", "README.md"].map((name) => readFileSync(join(WWW, name), "utf8"));
+const PAGES = ["docs/log.md", "docs/bundlers.md", "docs/replicas.md", "docs/browsers.md", "README.md"].map((name) => readFileSync(join(WWW, name), "utf8"));
 /** The JavaScript blocks in `PAGES`. The first three are the quick start, further examples, and the Node.js example. */
 const SHOWN = [...PAGES.join("").matchAll(/^```js\n(.*?)^```/gms)].map(([, block = ""]) => block);
 
@@ -192,7 +192,7 @@ test("in Node.js: a directory that the program opens", async () => {
 });
 
 test("what the manual shows can be done, and is as large as it says", async () => {
-  assert.equal(SHOWN.length, 9);
+  assert.equal(SHOWN.length, 22);
   const [start = "", more = "", node = ""] = SHOWN;
   const app = newApp("shown", `${start}\nglobalThis.outcome = \`\${offset} \${record.key.length} \${log.nextOffset}\`;`);
   await bundle(app, ["main.js"]);
@@ -325,13 +325,16 @@ await Log.open("./orders", { persist: true });
 `,
   );
   const given = `import { Log } from "proglog";
+import { Device, Replica } from "proglog/replica";
 declare const log: Log;
+declare const list: Replica;
+declare const device: Device;
 `;
   const shown = SHOWN.map((block, n) => {
-    const needsLog = !block.includes("const log");
     const name = `shown-${n}.ts`;
-    const prelude = block.includes("import") ? "" : needsLog ? given : given.replace(/^declare const log.*\n/m, "");
-    writeFileSync(join(app, name), `${prelude}${block}\nexport {};\n`);
+    // A fragment gets its own scope, in which it can declare the given names again.
+    const code = block.includes("import") ? block : `${given}{\n${block}}`;
+    writeFileSync(join(app, name), `${code}\nexport {};\n`);
     return name;
   });
   const strict = ["--strict", "--noEmit", "--skipLibCheck", "false", "--exactOptionalPropertyTypes", "--target", "es2022"];
