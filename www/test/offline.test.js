@@ -1,4 +1,4 @@
-// Runs the app of docs/apps/offline.md, the READMEs' shared lists, and the adapters in real browsers, through bundlers.
+// Runs the app of docs/apps/offline.md, the manual's shared lists, and the adapters in real browsers, through bundlers.
 
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
@@ -170,8 +170,8 @@ test("the README's list is shared by two users, each with a profile and tokens o
   for (const page of pages) await shows(page, "body", "milkmilkriceteamilk");
 });
 
-test("the front page's list takes items while the server is stopped, and agrees afterwards", async (t) => {
-  const blocks = [...readFileSync(join(WWW, "../README.md"), "utf8").matchAll(/^```js\n(.*?)^```/gms)];
+test("the manual's shared list takes items while the server is stopped, and agrees afterwards", async (t) => {
+  const blocks = [...readFileSync(join(WWW, "../docs/start/shared-list.md"), "utf8").matchAll(/^```js\n(.*?)^```/gms)];
   // dist.test.js runs the second block, which is Vite's configuration.
   assert.equal(blocks.length, 2);
   const address = `127.0.0.1:${await freePort()}`;

@@ -21,7 +21,7 @@ const VITE = join(WWW, "node_modules/vite/bin/vite.js");
 const NOBODY = { uid: 65_534, gid: 65_534 };
 
 const blocksOf = (/** @type {string} */ page) => readFileSync(join(WWW, page), "utf8").match(/(?<=^```js\n).*?(?=^```)/gms) ?? [];
-const [MAIN = "", CONFIG = ""] = blocksOf("../README.md");
+const [MAIN = "", CONFIG = ""] = blocksOf("../docs/start/shared-list.md");
 const [GUIDE_TEST = "", GUIDE_CONFIG] = blocksOf("docs/server.md");
 
 /**
@@ -65,7 +65,7 @@ export async function testProject(t, archives) {
     assert.deepEqual(readdirSync(TMPDIR).filter((name) => name.startsWith("proglog")), []);
   });
 
-  await t.test("the README's app builds, and syncs across a change of its configuration and a kill of Vite", (t) => testApp(t, options));
+  await t.test("the manual's shared list builds, and syncs across a change of its configuration and a kill of Vite", (t) => testApp(t, options));
 
   await t.test("the same lock file gives Windows its program, and npm has looked up no name of ours", async () => {
     await run("npm ci --os win32 --cpu x64");

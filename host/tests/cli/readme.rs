@@ -151,8 +151,10 @@ fn every_block_is_tried() {
                 "haproxy" if page.name == "docs/operate/scaling.md" => true,
                 // www/test/proxies.test.js runs these blocks.
                 "nginx" | "haproxy" | "vcl" => page.name == "docs/operate/proxies.md",
-                // www/test/offline.test.js runs this block in a browser.
-                "js" => page.name == "README.md",
+                // www/test/offline.test.js and dist.test.js run these blocks.
+                "js" if page.name == "docs/start/shared-list.md" => true,
+                // www/test/tutorial.test.js runs these blocks in a browser.
+                "js" => page.name == "README.md" || page.name == "docs/start/tutorial.md",
                 _ => false,
             };
             assert!(
