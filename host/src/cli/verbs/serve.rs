@@ -177,7 +177,8 @@ pub(crate) struct Serve {
     log_level: LogLevel,
     /// Maximum size of each stream
     ///
-    /// An append that would exceed this size is refused. The limit does not apply to the main log, served at /.
+    /// An append that would exceed this size is refused, unless the stream has a retention by size, which removes old
+    /// records instead. The limit does not apply to the main log, served at /.
     #[arg(long, value_name = "BYTES", default_value = "10G", value_parser = parse_bytes, allow_hyphen_values = true)]
     stream_bytes_max: u64,
     /// Refuse appends to streams when free disk space is below this [default: 5% of the disk, at most 1G]
