@@ -1,5 +1,5 @@
 # Alerting rules for Prometheus. Add this file to `rule_files`, and scrape /metrics in a job called `proglog`.
-# The server's log has the cause of each condition, and docs/operate/server.md explains them.
+# The server's log has the cause of each condition, and docs/operate/monitoring.md explains them.
 groups:
   - name: proglog
     rules:

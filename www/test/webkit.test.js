@@ -1,4 +1,4 @@
-// Tests the log, the replica and the demo in WebKitGTK, also in the situations of an iPhone. docs/browsers.md says what
+// Tests the log, the replica and the demo in WebKitGTK, also in the situations of an iPhone. docs/internals/testing.md says what
 // this shows about Safari. With PAGE=files, the demo comes from its source files.
 
 import assert from "node:assert/strict";
