@@ -52,7 +52,8 @@ impl Side<'_> {
     }
 
     fn serve(self, name: &str) -> Server {
-        let words = "serve --engine native --segment-bytes-max 200 --dir".split(' ');
+        // A small `--segment-bytes-max` would make streams compact themselves in the background, during a comparison.
+        let words = "serve --engine native --index-bytes-max 48 --dir".split(' ');
         match self {
             Self::Directory(root) => {
                 Server::start(proglog().args(words).arg(root.join(name))).for_load()
