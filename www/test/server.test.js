@@ -80,7 +80,11 @@ test("a server replaces this process's earlier one with the same directory or po
 
 test("a directory's next server keeps the URL, also after a failed start, unless the port is taken", async (t) => {
   const directory = join(scratch.path, "restarted");
+  // Choose the first port in place of the system, which could give its own choice to another test between two starts.
+  const replacePort = `for word; do shift; [ "$word" = 127.0.0.1:0 ] && word=127.0.0.1:${await freePort()}; set -- "$@" "$word"; done`;
+  process.env["PATH"] = `${standIn(`${replacePort}; exec proglog "$@"`)}:${PATH}`;
   const first = await startServer({ directory });
+  process.env["PATH"] = PATH;
   await assert.rejects(startServer({ directory, args: ["--no-such-option"] }), { kind: "InvalidArgument" });
   const second = await startServer({ directory });
   await second.close();

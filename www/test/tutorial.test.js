@@ -47,6 +47,8 @@ test("the tutorial's log survives a kill, and opens in all three hosts", async (
   const page = await openWithVite(t, directory);
   await page.waitForSelector("a[href]");
   assert.equal(await page.textContent("pre"), shown);
+  // Let the script close its log. After the reload, `Log.delete` waits only a second for the lock.
+  await page.evaluate('import(document.querySelector("script[src*=main]").src).then(() => {})');
   await page.reload();
   const [download] = await Promise.all([page.waitForEvent("download"), page.click("a[href]")]);
   assert.equal(await page.textContent("pre"), shown);
