@@ -22,7 +22,7 @@ DEV := --workspace --features external-tests --config .cargo/dev.toml
 # The program of `make dist`, which the benchmarks measure.
 FASTEST := --profile release-lto --package proglog-host --features grpc,nats,postgres
 
-.PHONY: help run demo dist component dev check one test test-slow test-long test-platforms setup setup-rust setup-node fmt clippy lint types doc host-examples check-benchmarks bench bench-browser bench-files bench-snapshot bench-server bench-nats bench-postgres bench-checksum bench-tail \
+.PHONY: help run demo dist component dev check one test test-slow test-long test-platforms setup setup-rust setup-node fmt clippy lint types doc docs check-docs host-examples check-benchmarks bench bench-browser bench-files bench-snapshot bench-server bench-nats bench-postgres bench-checksum bench-tail \
 	fuzz instructions instructions-update logrotate openapi public-api shuttle tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
@@ -75,7 +75,7 @@ test-platforms: ## test for Windows under Wine, for ARM under qemu, for Android,
 	@exec tests/platforms/run $(STEPS)
 
 setup: setup-rust setup-node ## install the tools of all tests: also Firefox, WebKitGTK, nats-server, PostgreSQL, proxies, Python's packages
-	@.ci/setup chromium firefox webkit nats postgres proxies python ruff schemathesis curl faketime generators groff openssl ps strace tars xfs zip rust wasm32-wasip2
+	@.ci/setup chromium firefox webkit nats postgres proxies python ruff schemathesis site curl faketime generators groff openssl ps strace tars xfs zip rust wasm32-wasip2
 
 setup-rust:
 	@.ci/setup rust $(WASM_TARGETS)
@@ -114,6 +114,17 @@ types: setup-node ## check the JavaScript with tsc and ESLint
 doc: setup-rust ## build the Rust documentation
 	@echo '==> Documentation'
 	@RUSTDOCFLAGS='-D warnings' cargo doc $(DEV) --lib --no-deps
+
+docs: setup-rust setup-node ## build the manual as a static site in target/site, with search, the reference and the demo (needs Python)
+	@.ci/setup site
+	@cargo build $(DEV) --bin proglog --example npm
+	@node www/build.js --any-size
+	@$(MAKE) --no-print-directory check-docs
+
+check-docs: doc ## rebuild the site and check its links, with the program and npm package that `make docs` or the tests built
+	@.ci/setup site
+	@echo '==> Building the site'
+	@built=$$(.ci/target) && PROGLOG_BIN="$${PROGLOG_BIN:-$$built/debug/proglog}" node site/build.js "$$built/doc"
 
 # Clippy runs within the build, so that wasmtime is not compiled once more for it.
 host-examples: component ## build the examples of hosts that are not ours, which www/test/hosts.test.js runs

@@ -10,7 +10,7 @@
  * @property {string[]} [firefox] files of `www/test` that run in Firefox, too
  * @property {string[]} [checks] targets of make
  * @property {string[]} [afterChecks] files of `www/test` that need what the checks build
- * @property {string[]} [alone] targets of make that have deadlines
+ * @property {string[]} [alone] targets of make that have deadlines, or read files that other tests write
  * @property {string[]} [protocol] files of `www/test` that run the protocol's suite
  */
 
@@ -53,10 +53,11 @@ export const GROUPS = {
     },
   },
   checks: {
-    tools: ["ruff", "schemathesis", "generators"],
+    tools: ["ruff", "schemathesis", "generators", "site"],
     programs: ["public_api"],
     checks: ["clippy", "types", "doc", "lint", "check-benchmarks", "instructions PROFILE=dev"],
-    alone: ["openapi EXAMPLES=5"],
+    // `check-docs` copies target/doc, to which `public_api` writes.
+    alone: ["check-docs", "openapi EXAMPLES=5"],
   },
 };
 
