@@ -124,7 +124,7 @@ docs: setup-rust setup-node ## build the manual as a static site in target/site,
 check-docs: doc ## rebuild the site and check its links, with the program and npm package that `make docs` or the tests built
 	@.ci/setup site
 	@echo '==> Building the site'
-	@built=$$(.ci/target) && PROGLOG_BIN="$${PROGLOG_BIN:-$$built/debug/proglog}" node site/build.js "$$built/doc"
+	@built=$$(.ci/target) && PROGLOG_BIN="$${PROGLOG_BIN:-$$built/debug/proglog}" node packaging/site/build.js "$$built/doc"
 
 # Clippy runs within the build, so that wasmtime is not compiled once more for it.
 host-examples: component ## build the examples of hosts that are not ours, which www/test/hosts.test.js runs

@@ -42,7 +42,7 @@ function writeVariables(commands) {
     const option = /--(?!help)([\w-]+)/.exec(usage)?.[1];
     return option ? [{ variable: `PROGLOG_${option.toUpperCase().replaceAll("-", "_")}`, option, text }] : [];
   });
-  if (options.length === 0) throw new Error("the help of `proglog serve` has an unknown layout; correct site/commands.js");
+  if (options.length === 0) throw new Error("the help of `proglog serve` has an unknown layout; correct packaging/site/commands.js");
   const mentioned = new Set(commands.flatMap(({ text }) => text.match(/PROGLOG_\w+/g) ?? []).sort());
   for (const { variable } of options) mentioned.delete(variable);
   const others = [...mentioned].map((variable) => {

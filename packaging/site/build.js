@@ -6,7 +6,7 @@ import { cpSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs
 import { delimiter, dirname, join, resolve } from "node:path";
 import { stripVTControlCharacters } from "node:util";
 
-import { writeDemo } from "../www/static_demo.js";
+import { writeDemo } from "../../www/static_demo.js";
 import { writeCommands } from "./commands.js";
 import { writeJavaScript } from "./javascript.js";
 import { ROOT, STAGE, WORK, readContents, stageManual, stagePage } from "./pages.js";
@@ -22,7 +22,7 @@ process.env["PATH"] = dirname(resolve(program)) + delimiter + process.env["PATH"
 rmSync(WORK, { recursive: true, force: true });
 stageManual();
 await writeDemo(join(STAGE, "demo"));
-cpSync(join(ROOT, "site/style.css"), join(STAGE, "style.css"));
+cpSync(join(ROOT, "packaging/site/style.css"), join(STAGE, "style.css"));
 cpSync(rustdoc, join(STAGE, "rust"), { recursive: true, filter: (path) => !/\.(json|md)$/.test(path) });
 const reference = [...writeCommands(program), ...(await writeServer()), writeJavaScript(), { "Rust API": "rust/proglog/index.html" }];
 
@@ -35,7 +35,7 @@ stagePage(REFERENCE, overview);
 
 const nav = [{ Home: "README.md" }, { Contents: "docs/README.md" }, { "Live demo": "demo/index.html" }, ...readContents({ [REFERENCE]: reference })];
 const settings = join(WORK, "zensical.yml");
-writeFileSync(settings, `${readFileSync(join(ROOT, "site/zensical.yml"), "utf8")}nav: ${JSON.stringify(nav)}\n`);
+writeFileSync(settings, `${readFileSync(join(ROOT, "packaging/site/zensical.yml"), "utf8")}nav: ${JSON.stringify(nav)}\n`);
 const zensical = spawnSync(join(ROOT, "target/zensical/bin/zensical"), ["build", "--strict", "--config-file", settings], { cwd: WORK, maxBuffer: Infinity });
 if (zensical.error) throw zensical.error;
 if (zensical.status !== 0) {

@@ -6,7 +6,7 @@ import { fileURLToPath } from "node:url";
 
 /** @typedef {{ [title: string]: string | (string | Entry)[] }} Entry a page or a section of the navigation */
 
-export const ROOT = fileURLToPath(new URL("..", import.meta.url));
+export const ROOT = fileURLToPath(new URL("../..", import.meta.url));
 export const WORK = join(ROOT, "target/site-build");
 export const STAGE = join(WORK, "pages");
 const NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---";

@@ -29,6 +29,6 @@ export function writeJavaScript() {
   const compilerOptions = { strict: true, target: "es2022", module: "preserve", types: [] };
   writeFileSync(join(copy, "tsconfig.json"), JSON.stringify({ compilerOptions }));
   const options = ["--tsconfig", join(copy, "tsconfig.json"), "--out", join(STAGE, PAGES), ...modules.keys()];
-  execFileSync(process.execPath, ["node_modules/typedoc/bin/typedoc", ...options], { cwd: join(ROOT, "site"), stdio: "inherit" });
+  execFileSync(process.execPath, ["node_modules/typedoc/bin/typedoc", ...options], { cwd: join(ROOT, "packaging/site"), stdio: "inherit" });
   return { "JavaScript API": [`${PAGES}/README.md`, ...[...modules.values()].map((name) => ({ [name]: `${PAGES}/${name}.md` }))] };
 }

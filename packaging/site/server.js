@@ -1,6 +1,6 @@
 // Generates the reference of HTTP routes and metrics from the responses of a temporary server.
 
-import { startServer } from "../www/src/node/server.js";
+import { startServer } from "../../www/src/node/server.js";
 import { escaped, stagePage, table } from "./pages.js";
 
 /**
