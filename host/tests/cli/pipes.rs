@@ -121,11 +121,13 @@ fn each_renumbered_export_must_be_whole() {
     let begin = |offset, end: u64| record(offset).replace('}', &format!(",\"export_end\":{end}}}"));
     let (short, cut, rest) = (&*begin(0, 1), &*begin(0, 2), &*begin(1, 2));
     let (long, broken) = (&*(begin(0, 2) + &record(1)), "{\"export_end\":1}\n");
+    let interleaved = long.to_owned() + &record(1);
     let cases = [
         ([long, short], 0, 3),
         ([short, long], 0, 3),
         ([cut, rest], 0, 2),
-        ([cut, long], 4, 1),
+        ([cut, long], 4, 3),
+        ([cut, &interleaved], 0, 4),
         ([long, cut], 4, 3),
         ([broken, long], 4, 0),
         ([long, broken], 4, 2),

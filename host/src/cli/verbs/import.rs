@@ -60,6 +60,7 @@ impl Import {
             expected: None,
             read_to: Offset(0),
             declared_end: Offset(0),
+            unfinished: None,
             overlap: None,
             batch: Vec::new(),
             batch_bytes: 0,
@@ -146,6 +147,13 @@ impl Importer<'_> {
         }
         if !self.decoder.declared_ends.is_empty() {
             self.begin_exports(Some(first))?;
+        } else if let Some((missing, _)) = &mut self.unfinished
+            && (first != self.read_to || first >= self.declared_end)
+        {
+            // The item does not continue the current export, so it belongs to an earlier one.
+            *missing = missing.saturating_sub(last.next().since(first));
+            self.unfinished.take_if(|it| it.0 == 0);
+            return self.take_renumbered(item);
         } else if self.import.renumber && self.declared_end == Offset(0) && first < self.read_to {
             // A binary export declares no end, so only its offsets show where the next one begins.
             self.read_to = Offset(0);
@@ -502,6 +510,9 @@ impl Importer<'_> {
             ));
         }
         self.begin_exports(None)?;
+        if let Some((_, failure)) = self.unfinished.take() {
+            return Err(failure);
+        }
         self.check_end("the input")?;
         if self.read_to == Offset(0) {
             note(
@@ -540,7 +551,14 @@ impl Importer<'_> {
         let continues = ends.len() == 1 && self.read_to > Offset(0) && first == Some(self.read_to);
         for end in ends {
             if self.import.renumber && !continues {
-                self.check_end(&format!("an export before line {}", self.decoder.number))?;
+                match self.check_end(&format!("an export before line {}", self.decoder.number)) {
+                    // Its other lines may still come, if the exports were merged by time.
+                    Err(failure) if self.read_to > Offset(0) => {
+                        let (missing, _) = self.unfinished.get_or_insert((0, failure));
+                        *missing = missing.saturating_add(self.declared_end.since(self.read_to));
+                    }
+                    checked => checked?,
+                }
                 (self.read_to, self.declared_end) = (Offset(0), Offset(0));
             }
             self.forget_sequences();

@@ -8,6 +8,7 @@ use proglog_host::Engine;
 use super::{args::Import, overlap::Overlap};
 use crate::cli::{
     exchange::{CopiedRecord, Decoder},
+    failure::Failure,
     input::Input,
     offsets::{Appended, Stretch},
     output::progress::Progress,
@@ -34,6 +35,8 @@ pub(super) struct Importer<'a> {
     pub(super) read_to: Offset,
     /// Where the current export says that it ends, or 0.
     pub(super) declared_end: Offset,
+    /// With `--renumber`, how many offsets the earlier exports still lack, and the error to report if those never come.
+    pub(super) unfinished: Option<(u64, Failure)>,
     /// With `--resume`, compares the input with the existing records.
     pub(super) overlap: Option<Overlap>,
     /// With `--renumber`, maps each producer in the input to the last sequence it had in the log before this export.
