@@ -511,9 +511,12 @@ impl Importer<'_> {
         }
         self.begin_exports(None)?;
         if let Some((_, failure)) = self.unfinished.take() {
-            return Err(failure);
+            return Err(failure.context(
+                "all records of the input were imported, so import only the missing ones",
+            ));
         }
-        self.check_end("the input")?;
+        self.check_end("the input")
+            .map_err(|it| self.with_advice(it))?;
         if self.read_to == Offset(0) {
             note(
                 "the input is empty; if you expected records, check whether the export has failed",
@@ -557,7 +560,7 @@ impl Importer<'_> {
                         let (missing, _) = self.unfinished.get_or_insert((0, failure));
                         *missing = missing.saturating_add(self.declared_end.since(self.read_to));
                     }
-                    checked => checked?,
+                    checked => checked.map_err(|it| self.with_advice(it))?,
                 }
                 (self.read_to, self.declared_end) = (Offset(0), Offset(0));
             }
@@ -582,7 +585,7 @@ impl Importer<'_> {
              export again",
             end.0 - 1
         );
-        Err(self.with_advice(Failure::new("bad_input", message)))
+        Err(Failure::new("bad_input", message))
     }
 
     fn sync(&mut self) -> Result<(), Failure> {
