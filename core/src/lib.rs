@@ -81,10 +81,11 @@
 //!   require a certain offset ([`AppendOptions::expected_next_offset`]).
 //! * **An outbox delivers or keeps.** [`Log::ship_to`] delivers each record once to another log, and [`Log::ship_with`]
 //!   at least once to a closure. Both remove only what they have delivered.
-//! * **Nothing is lost silently.** Every record has a checksum, and every read verifies it by default. Opening a log
+//! * **Damage is reported.** Every record has a checksum, and every read verifies it by default. Opening a log
 //!   after a crash cuts off records that were only partly written, and [`Log::recovery_report`] lists what was cut off.
 //!   All other damaged bytes stay in the files: reading them returns [`Error::Corrupt`], and the records around them
-//!   can still be read.
+//!   can still be read. If whole records vanish from the end of the log together with their index entries, it looks
+//!   like an intact, shorter log.
 //! * **A failed write is not repeated.** After a failed write or sync it is unknown what the disk holds. The log is
 //!   then poisoned: appends return [`Error::Poisoned`] until the log is opened again. Opening rewrites any records that
 //!   may not have reached the disk. An append that is refused before it changes anything, as when a full disk has no
