@@ -11,7 +11,7 @@ import { escaped, stagePage, table } from "./pages.js";
  * @typedef {{ description?: string, content?: Record<string, { schema?: Schema }>, headers?: Record<string, Parameter> }} Message
  * @typedef {{ name: string, in: string, required?: boolean, description?: string, schema: Schema }} Parameter
  * @typedef {{ summary: string, description?: string, parameters?: Parameter[], requestBody?: Message, responses: Record<string, Message> }} Operation
- * @typedef {{ paths: Record<string, Record<string, Operation>>, components: { schemas: Record<string, Schema> } }} Api
+ * @typedef {{ paths: Record<string, Record<string, Operation>>, components: { schemas: Record<string, Schema>, responses: { Error: Message } } }} Api
  */
 
 /** @returns {Promise<import("./pages.js").Entry[]>} */
@@ -31,8 +31,7 @@ export async function writeServer() {
 
 /** @param {string} json */
 function writeRoutes(json) {
-  /** @type {Api} */
-  const { paths, components } = JSON.parse(json);
+  const { paths, components } = parseApi(json);
   stagePage("docs/reference/openapi.json", json);
   return stagePage(
     "docs/reference/routes.md",
@@ -40,9 +39,20 @@ function writeRoutes(json) {
     "This page shows the server's [OpenAPI document](openapi.json). Any route can fail with a 4xx or 5xx status and a [Problem](#problem). " +
       "The [overview of the HTTP API](http.md) explains the conventions and errors.",
     ...Object.entries(paths).flatMap(([path, methods]) => Object.entries(methods).flatMap(([method, it]) => route(`${method.toUpperCase()} ${path}`, it))),
+    "## Errors",
+    ...message("Response 4xx or 5xx", components.responses.Error),
     "## Schemas",
     ...Object.entries(components.schemas).flatMap(([name, schema]) => [`### ${name}`, escaped(schema.description), `Type: ${typeOf(schema)}`, fieldTable(schema)]),
   );
+}
+
+/** Parses the document, and replaces each reference to a parameter or header by its target. @type {(json: string) => Api} */
+function parseApi(json) {
+  const { components } = JSON.parse(json);
+  return JSON.parse(json, (_, value) => {
+    const [, kind, name = ""] = /^#\/components\/(parameters|headers)\/(.+)/.exec(value?.$ref ?? "") ?? [];
+    return kind ? components[kind][name] : value;
+  });
 }
 
 /** @type {(title: string, operation: Operation) => string[]} */
