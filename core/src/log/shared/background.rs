@@ -19,7 +19,7 @@ use crate::{
     sync::{Instant, thread},
 };
 
-/// A full segment is sealed after this time, even if appends never pause. Opening a log after a crash has to copy all
+/// A full segment is sealed after this time, even if appends never pause. Opening a log after a crash has to check all
 /// unsealed segments.
 const UNSEALED_TIME_MAX: Duration = Duration::from_secs(1);
 /// After this time without an append, the log is idle, and its threads end.
