@@ -1,4 +1,5 @@
-// Runs the tests: `main.mjs quick` for `make test`, and `main.mjs slow [GROUP]` for `make test-slow`.
+// Runs the tests: `main.mjs quick` for `make test`, `main.mjs slow [GROUP]` for `make test-slow`, and `main.mjs long` for
+// `make test-long`.
 //
 // Tests that have deadlines run in the foreground, one on each core. They often wait, so compilers, linters and tests
 // without deadlines use the rest of the processor time, with the lowest priority.
@@ -10,6 +11,7 @@ import { join } from "node:path";
 
 import { GROUPS, OTHER_FILES, SHORT_SEARCHES, hasTest, shortenedTests } from "./groups.mjs";
 import { CARGO, TestProgram, commandJob, nodeJob } from "./jobs.mjs";
+import { LONG_NODE, LONG_RUST, variablesOf } from "./long.mjs";
 import { ROOT } from "./process.mjs";
 import { Report } from "./report.mjs";
 import { NO_BROWSER_ADVICE, setUp, setUpBrowser } from "./tools.mjs";
@@ -26,10 +28,12 @@ const BACKGROUND = { width: availableParallelism(), isNice: true };
 /** For jobs of cargo, which uses all cores by itself, and would only wait for the lock on its directory. */
 const BACKGROUND_IN_TURN = { width: 1, isNice: true };
 
+const RUNS = { quick: runQuick, slow: runSlow, long: runLong };
+
 const [run, groupName, ...rest] = process.argv.slice(2);
 const groups = Object.entries(GROUPS).flatMap(([name, group]) => (name === (groupName ?? name) ? [group] : []));
-if ((run !== "quick" && run !== "slow") || groups.length === 0 || rest.length > 0) {
-  console.error(`run \`make test\`, \`make test-slow\`, or \`make test-slow GROUP=NAME\` with one of: ${Object.keys(GROUPS).join(", ")}`);
+if ((run !== "quick" && run !== "slow" && run !== "long") || groups.length === 0 || rest.length > 0) {
+  console.error(`run \`make test\`, \`make test-long\`, \`make test-slow\`, or \`make test-slow GROUP=NAME\` with one of: ${Object.keys(GROUPS).join(", ")}`);
   process.exit(2);
 }
 if (!setUp(["curl", ...(run === "quick" ? ["ps"] : listed("tools"))])) process.exit(1);
@@ -45,7 +49,7 @@ process.env["PROGLOG_BIN"] = join(built, "proglog");
 process.env["PROGLOG_MODULES_BIN"] = join(built, "examples/npm");
 
 const report = new Report();
-await (run === "quick" ? runQuick() : runSlow());
+await RUNS[run]();
 process.exitCode = report.end() ? 0 : 1;
 if (browser === "skipped") console.log(NO_BROWSER_ADVICE);
 
@@ -90,18 +94,33 @@ async function runSlow() {
   });
 }
 
+async function runLong() {
+  if (!(await buildProgram(FOREGROUND))) return;
+  await runBoth({
+    programs: () => true,
+    rust: (program, isInLane) =>
+      LONG_RUST.flatMap(([pattern, lengths]) => program.jobs((test) => isInLane(test) && pattern.test(test), variablesOf(lengths))),
+    required: LONG_RUST.map(([pattern]) => pattern),
+    node: [...LONG_NODE.map(([name, lengths]) => nodeJob(name, variablesOf(lengths))), nodeJob("package", { BROWSER: "firefox" })],
+    checks: [commandJob(["make", "--no-print-directory", "shuttle"], variablesOf({ SHUTTLE_ROUNDS: 100 }))],
+    // `.ci/planted` changes source files for a while, so nothing else may be compiled beside it.
+    last: [...["streams", "streams_stored", "balanced"].map((name) => nodeJob(name)), make("openapi"), commandJob([".ci/planted"])],
+  });
+}
+
 /**
  * @typedef {object} Plan
  * @property {(name: string) => boolean} programs chooses the Rust test programs to build
  * @property {(program: TestProgram, isInLane: (test: string) => boolean) => Job[]} rust chooses among a program's tests
  *   for the foreground or the background
+ * @property {RegExp[]} [required] patterns that must each match a Rust test, so that a renamed one is not left out silently
  * @property {Job[]} node
  * @property {Job[]} checks
  * @property {Job[]} last tests with short deadlines, which run in turn after all else
  */
 
 /** Runs the foreground and the background. @param {Plan} plan */
-async function runBoth({ programs: isBuilt, rust, node, checks, last }) {
+async function runBoth({ programs: isBuilt, rust, required = [], node, checks, last }) {
   const tests = targetNames("test").filter(isBuilt).map((name) => `--test=${name}`);
   /** @type {TestProgram[]} */
   const programs = [];
@@ -115,6 +134,9 @@ async function runBoth({ programs: isBuilt, rust, node, checks, last }) {
 
   const background = async () => {
     if (!(await hasBuilt) || !(await hasPackage)) return;
+    const paths = programs.flatMap(({ name, tests }) => tests.map((test) => `${name}::${test}`));
+    const stale = required.find((pattern) => !paths.some((path) => pattern.test(path)));
+    if (stale) throw new Error(`no test matches ${stale}; correct tests/runner/long.mjs`);
     await Promise.all([report.stage("Rust tests without deadlines", rustJobs(false), BACKGROUND), report.stage("Other checks", checks, BACKGROUND_IN_TURN)]);
   };
   const foreground = async () => {
