@@ -67,9 +67,10 @@ test: setup-rust setup-node ## install missing tools, then test every part, the 
 test-slow: setup-rust setup-node ## all that `make test` leaves out: linters, long searches, clusters, disks, Firefox, WebKit, packaging, counts (GROUP=, SEED=)
 	@exec node tests/runner/main.mjs slow $(GROUP)
 
-test-long: setup ## run the simulator, the random tests and the kills for longer, with new seeds (SEED=)
+test-long: export PROGLOG_TEST_SECONDS_MAX ?= 1200
+test-long: setup ## run the simulator, the random tests and the kills for longer, with new seeds; takes under an hour (SEED=)
 	@.ci/setup patroni
-	@exec .ci/test-long
+	@PROGLOG_SEED=$${PROGLOG_SEED:-$$(od -An -N4 -tu4 /dev/urandom | tr -d ' ')} exec node tests/runner/main.mjs long
 
 test-platforms: ## test for Windows under Wine, for ARM under qemu, for Android, the static program and the image (STEPS=, ONLY=)
 	@exec tests/platforms/run $(STEPS)
@@ -178,13 +179,13 @@ bench-tail: setup-rust ## measure how soon a subscription gets a new record
 	@cargo bench --package proglog --bench tail --features stream
 
 # Settings of `make bench`:
-# ROWS=scan,random_1 runs only these rows, and does not write BENCHMARKS.md.
+# ROWS=scan,random_1 runs only these rows.
 # QUICK=1 runs a short form of all rows.
 # LONG= leaves out the rows that need a log of 5 to 10 GiB.
 # ROUNDS=5 measures each row five times instead of three.
 # PAIRED=180 instead lets the subjects of each row take turns for that many seconds, which shows a gain of a few percent.
 # SUBJECTS='proglog;okaywal' measures only these.
-# AGAINST=5a7169e compares only with the library of that commit, in turns, and does not write BENCHMARKS.md.
+# AGAINST=5a7169e compares only with the library of that commit, in turns.
 ROWS ?=
 QUICK ?=
 LONG ?= 1
@@ -208,11 +209,11 @@ SUBJECTS ?=
 PORT ?=
 
 # A thousand readers need more file descriptors than the usual soft limit.
-bench-server: ## compare the server with its peer, Redis and NATS, and write docs/performance.md (ROWS=, SUBJECTS=, PAIRED=, AGAINST=)
+bench-server: ## compare the server with its peer, Redis and NATS, and write a report to target/bench/server (ROWS=, SUBJECTS=, PAIRED=, AGAINST=)
 bench-nats: ## measure the nats engine beside the native one and a bare NATS client (ROWS=, SUBJECTS=, ROUNDS=)
 bench-postgres: ## measure the postgres engine beside a bare client, and with a million streams (ROWS=, ROUNDS=, STREAMS=)
 bench-server: TOOLS = peer redis npm
-bench-server: MODE = $(if $(ROWS)$(SUBJECTS),,--output .) $(if $(PAIRED),--paired $(PAIRED)) $(if $(AGAINST),--against '$(AGAINST)')
+bench-server: MODE = --output target/bench/server $(if $(PAIRED),--paired $(PAIRED)) $(if $(AGAINST),--against '$(AGAINST)')
 bench-nats: MODE = --nats
 bench-postgres: TOOLS = postgres
 bench-postgres: MODE = --postgres $(STREAMS) --dir /var/tmp
@@ -240,9 +241,9 @@ bench: BUILD = --release --no-default-features $(if $(filter all engine_%,$(CHOS
 	$(if $(AGAINST),,$(if $(filter-out engine_%,$(CHOSEN)),--features awaited) \
 		$(if $(filter-out awaited engine_%,$(CHOSEN)),--features peers))
 bench: export PROGLOG_THIS_PROCESSOR = 1
-bench: setup-rust ## compare the log with other logs and databases, and write BENCHMARKS.md (ROWS=, SUBJECTS=, PAIRED=, QUICK=1, AGAINST=)
+bench: setup-rust ## compare the log with other logs and databases, and write a report to target/bench/library (ROWS=, SUBJECTS=, PAIRED=, QUICK=1, AGAINST=)
 	@echo '==> Benchmarks: built apart, for the peers are no part of a normal build'
 	@$(if $(AGAINST),other=$$(tests/bench/build-with '$(AGAINST)' $(BUILD)) &&) \
-		cargo run $(BUILD) --manifest-path tests/bench/Cargo.toml -- --output . $(if $(AGAINST),--against "$$other") \
+		cargo run $(BUILD) --manifest-path tests/bench/Cargo.toml -- --output target/bench/library $(if $(AGAINST),--against "$$other") \
 		$(if $(ROWS),--only '$(ROWS)') $(if $(SUBJECTS),--subjects '$(SUBJECTS)') \
 		$(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(PAIRED),--paired $(PAIRED)) $(if $(QUICK),--quick,$(if $(LONG),--long))

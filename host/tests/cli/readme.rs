@@ -105,22 +105,25 @@ impl Page {
 
 /// Returns README.md, the README of the library and the pages in `docs/`.
 fn pages() -> Vec<Page> {
-    let mut docs = pages_below("docs");
+    let mut docs = files_below("docs", &["md"]);
     docs.sort();
     let mut pages = vec![Page::read("README.md"), Page::read("core/README.md")];
     pages.extend(docs.iter().map(|name| Page::read(name)));
     pages
 }
 
-/// Returns the paths of the Markdown files in a directory and its subdirectories.
-fn pages_below(directory: &str) -> Vec<String> {
+/// Returns the paths of the files with these extensions in a directory and its subdirectories.
+fn files_below(directory: &str, extensions: &[&str]) -> Vec<String> {
     let mut names = Vec::new();
     for entry in fs::read_dir(Path::new(ROOT).join(directory)).unwrap() {
         let path = entry.unwrap().path();
         let name = format!("{directory}/{}", path.file_name().unwrap().display());
         if path.is_dir() {
-            names.extend(pages_below(&name));
-        } else if path.extension().is_some_and(|it| it == "md") {
+            names.extend(files_below(&name, extensions));
+        } else if extensions
+            .iter()
+            .any(|it| path.extension() == Some(it.as_ref()))
+        {
             names.push(name);
         }
     }
@@ -169,7 +172,6 @@ fn every_block_is_tried() {
 #[test]
 fn links_lead_to_files_and_headings() {
     let others = [
-        "BENCHMARKS.md",
         "CHANGELOG.md",
         "CONTRIBUTING.md",
         "SECURITY.md",
@@ -191,6 +193,30 @@ fn links_lead_to_files_and_headings() {
             assert!(has_heading, "{}: {link} leads to no heading", page.name);
         }
     }
+}
+
+/// Error messages, help texts, comments and the files of an archive name pages by their paths.
+#[test]
+fn pages_that_the_code_names_exist() {
+    let directories = [
+        "core/src", "host", "wasm/src", "wasm/abi", "www/src", "www/page",
+    ];
+    let sources = directories.map(|it| files_below(it, &["rs", "js", "json", "html"]));
+    let packaged = ["Dockerfile", "packaging/INSTALL.md", "packaging/alerts.yml"];
+    let mut count = 0;
+    for name in sources.iter().flatten().map(String::as_str).chain(packaged) {
+        let text = read(name);
+        for word in text.split(|c: char| !c.is_ascii_alphanumeric() && !"/._-".contains(c)) {
+            let page = word.trim_end_matches('.').split_once("docs/");
+            if let Some((_, page)) = page.filter(|(_, page)| page.ends_with(".md")) {
+                let exists = |folder: &&str| Path::new(ROOT).join(folder).join(page).exists();
+                let is_found = ["docs", "www/docs"].iter().any(exists);
+                assert!(is_found, "{name}: there is no page {word}");
+                count += 1;
+            }
+        }
+    }
+    assert!(count > 10, "only {count} mentions were found");
 }
 
 /// `sh` blocks install or build things, and are too slow to run. Checks only that their targets and packages exist.

@@ -26,7 +26,7 @@ Usage: proglog-bench-server [OPTIONS]
   --peer PROGRAM     [default: target/peer/bin/durable-streams-server]
   --port PORT        First port on 127.0.0.1; each subject of a row takes ten [default: 18400]
   --dir DIR          Put the data into DIR/bench-server-PORT, which is removed at the end or by the next run [default: .]
-  --output ROOT      Write the table into ROOT/docs/performance.md, and draw the plots
+  --output DIR       Also write the tables and their plots into DIR
 
 NATS_SERVER is the path of nats-server [default: target/nats/bin/nats-server].";
 

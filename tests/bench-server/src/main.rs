@@ -55,5 +55,5 @@ async fn run() -> Result<()> {
     arguments
         .output
         .as_ref()
-        .map_or(Ok(()), |root| report.write(root))
+        .map_or(Ok(()), |directory| report.write(directory))
 }

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use crate::{
     rows::{Goal, Line, Row},
@@ -15,14 +15,6 @@ use crate::{
     svg::{self, Bar},
     tally::{Figure, Figures},
 };
-
-const DOCUMENT: &str = "docs/performance.md";
-const BEGIN: &str = "<!-- Written by `make bench-server`: begin -->\n";
-const END: &str = "<!-- Written by `make bench-server`: end -->\n";
-const PLOTS: &str = "tests/bench-server/plots";
-
-/// The last columns of the goals table. They are printed, but not written to the document.
-const GOAL_COLUMNS: [&str; 2] = ["goal", "met"];
 
 /// The columns of the details table.
 const DETAILS: [(&str, Figure); 7] = [
@@ -33,13 +25,6 @@ const DETAILS: [(&str, Figure); 7] = [
     ("processor, µs each", Figure::ProcessorUs),
     ("seconds", Figure::Seconds),
     ("checkpoints", Figure::Turnovers),
-];
-
-/// The lines that get a plot, by row and figure.
-const PLOTTED: [(&str, Figure); 3] = [
-    ("1-stream", Figure::Rate),
-    ("10k-streams", Figure::Rate),
-    ("events", Figure::ProcessorUs),
 ];
 
 pub struct Report<'a> {
@@ -55,38 +40,27 @@ pub struct Measured<'a> {
 
 impl Report<'_> {
     pub fn tables(&self) -> String {
-        format!("{}\n{}", markdown(&self.goals(true), 1), self.details())
+        format!("{}\n{}", markdown(&self.goals(), 1), self.details())
     }
 
-    /// Writes the figures and ratios into the document, and draws the plots.
-    pub fn write(&self, root: &Path) -> Result<()> {
-        let mut table = self.goals(false);
-        for cells in &mut table {
-            cells.truncate(cells.len() - GOAL_COLUMNS.len());
-        }
-        let mut text = markdown(&table, 1);
-        fs::create_dir_all(root.join(PLOTS))?;
+    /// Writes `README.md` into `directory`, with the tables and a plot of each row's first line.
+    pub fn write(&self, directory: &Path) -> Result<()> {
+        fs::create_dir_all(directory)?;
+        let mut text = self.tables();
         for measured in &self.rows {
-            let Row { id, lines, .. } = measured.row;
-            for line in (lines.iter()).filter(|it| PLOTTED.contains(&(id, it.figure))) {
-                let path = format!("{PLOTS}/{id}.svg");
-                fs::write(root.join(&path), measured.plot(line))?;
-                text += &format!("\n![{}](../{path})\n", line.title);
+            if let Some(line) = measured.row.lines.first() {
+                let name = format!("{}.svg", measured.row.id);
+                fs::write(directory.join(&name), measured.plot(line))?;
+                text += &format!("\n![{}]({name})\n", line.title);
             }
         }
-        let document = fs::read_to_string(root.join(DOCUMENT))?;
-        let parts = document.split_once(BEGIN).zip(document.split_once(END));
-        let ((before, _), (_, after)) =
-            parts.with_context(|| format!("{DOCUMENT} lacks {BEGIN}"))?;
-        let document = format!("{before}{BEGIN}\n{text}\n{END}{after}");
-        Ok(fs::write(root.join(DOCUMENT), document)?)
+        Ok(fs::write(directory.join("README.md"), text)?)
     }
 
-    /// Returns the table with a column for each subject, or for all but [`Subject::Other`].
-    fn goals(&self, with_other: bool) -> Vec<Vec<String>> {
+    /// Returns the table with a column for each subject.
+    fn goals(&self) -> Vec<Vec<String>> {
         let rows = self.rows.iter().map(|it| it.row);
-        let mut subjects = BTreeSet::from_iter(rows.flat_map(|it| it.subjects.iter().copied()));
-        subjects.retain(|it| with_other || *it != Subject::Other);
+        let subjects = BTreeSet::from_iter(rows.flat_map(|it| it.subjects.iter().copied()));
         let has_other = subjects.contains(&Subject::Other);
         let judged: Vec<Subject> = subjects
             .iter()
@@ -103,7 +77,7 @@ impl Report<'_> {
                 .map(|it| format!("{} to {}", it.name(), self.base.name())),
         );
         head.extend(has_other.then(|| "wasm to other".to_owned()));
-        head.extend(GOAL_COLUMNS.map(str::to_owned));
+        head.extend(["goal", "met"].map(str::to_owned));
         let mut table = vec![head];
         for measured in &self.rows {
             for line in &measured.row.lines {

@@ -1,5 +1,5 @@
 //! Compares proglog with other logs and databases, here called *peers*, and with *floors*: programs of a few lines that
-//! do only what any log has to do. Writes `BENCHMARKS.md`.
+//! do only what any log has to do.
 
 #![cfg_attr(
     not(all(feature = "peers", feature = "wasm")),
@@ -52,7 +52,7 @@ bench [OPTION…]
   --long       the rows that need a log of 5 to 10 GiB, too
   --against    compare only with this program, as built with the library of another commit
   --directory  where the logs are made: on the disk that is to be measured
-  --output     where BENCHMARKS.md and tests/bench/plots/ are written; only for all rows and subjects
+  --output     a directory for the report and its plots
   --list       the rows";
 
 #[derive(Default)]
@@ -148,8 +148,6 @@ fn all(arguments: Arguments) -> Result<()> {
     if !arguments.subjects.is_empty() {
         choose_subjects(&mut rows, &arguments.subjects)?;
     }
-    let is_whole =
-        arguments.only.is_empty() && arguments.subjects.is_empty() && arguments.against.is_none();
 
     let rounds = if arguments.quick { 1 } else { 3 };
     let length = arguments.length.unwrap_or(Length::Rounds(rounds));
@@ -182,7 +180,7 @@ fn all(arguments: Arguments) -> Result<()> {
     runner.finish()?;
     let seconds = start.elapsed().as_secs();
     println!("{}", report::goals(&outcomes));
-    if let (Some(output), true) = (arguments.output, is_whole) {
+    if let Some(output) = arguments.output {
         let run = report::Run {
             length,
             seconds,
@@ -192,10 +190,7 @@ fn all(arguments: Arguments) -> Result<()> {
             load,
         };
         report::write(&output, &run, &outcomes)?;
-        eprintln!(
-            "{seconds:>5} s  wrote {}",
-            output.join("BENCHMARKS.md").display()
-        );
+        eprintln!("{seconds:>5} s  wrote to {}", output.display());
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Formats the results as Markdown tables, and writes BENCHMARKS.md.
+//! Formats the results as Markdown tables, and writes the report.
 
 use std::{
     fmt::Write as _,
@@ -31,41 +31,28 @@ pub struct Run {
     pub load: String,
 }
 
-/// Writes `BENCHMARKS.md` and the plots below `root`.
-pub fn write(root: &Path, run: &Run, outcomes: &[Outcome]) -> Result<()> {
-    let plots = Path::new("tests/bench/plots");
-    match fs::remove_dir_all(root.join(plots)) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(e.into()),
-        _ => fs::create_dir_all(root.join(plots))?,
-    }
-    let path = root.join("BENCHMARKS.md");
-    let mut text = head(run);
-    text.push_str(&peers(outcomes));
-    text.push_str(&floors(outcomes));
-    text.push_str(READING);
+/// Writes `README.md` and the plots into `directory`.
+pub fn write(directory: &Path, run: &Run, outcomes: &[Outcome]) -> Result<()> {
+    fs::create_dir_all(directory)?;
+    let mut text = head(run) + READING;
     for outcome in outcomes {
+        text.push_str(&table(outcome));
         if let Some(svg) = plot::bars(outcome) {
-            let path = plots.join(format!("{}.svg", outcome.row.id));
-            fs::write(root.join(&path), svg)?;
-            writeln!(text, "![{}]({})\n", outcome.row.title, path.display())?;
-            if !outcome.row.note.is_empty() {
-                writeln!(text, "{}\n", outcome.row.note)?;
-            }
+            let name = format!("{}.svg", outcome.row.id);
+            fs::write(directory.join(&name), svg)?;
+            writeln!(text, "![{}]({name})\n", outcome.row.title)?;
         }
     }
-    Ok(fs::write(path, text.trim_end().to_owned() + "\n")?)
+    text.push_str(&goals(outcomes));
+    Ok(fs::write(directory.join("README.md"), text)?)
 }
-
-/// The columns of the table of peers. The plots have all peers.
-const PEERS: [&str; 5] = ["commitlog", "okaywal", "raft-engine", "LMDB", "SQLite"];
 
 const READING: &str = "\
 ## How to read the figures
 
 Compare the ratios, not the numbers themselves: the speed of this machine changes by a third within minutes. Each
 subject is measured once a round, and a ratio compares the means of the same rounds, with its 95 % confidence interval.
-Other figures are medians, with
-their ranges. Rates are records a second, or MiB a second for records of 64 KiB. Times are milliseconds.
+Other figures are medians, with their ranges.
 
 * Each measurement is a new process, and most take 200 ms. Appends go to a new log. Reads come from the page cache,
   and their results are checked.
@@ -77,7 +64,7 @@ their ranges. Rates are records a second, or MiB a second for records of 64 KiB.
 * With *space reserved*, `Log::reserve` has prepared proglog's file: compare that with the zero-filled floors. With
   *no clock*, records have no timestamps. With *records kept*, a scan returns records instead of lending them.
 
-## Plots
+## Results
 
 ";
 
@@ -95,8 +82,7 @@ fn head(run: &Run) -> String {
     format!(
         "# Benchmarks\n\n\
          `{command}` wrote this page in {} min {} s. It compares proglog with other logs and databases, and with\n\
-         *floors*, which do only what any log has to do. [docs/performance.md](docs/performance.md) says where proglog\n\
-         is behind and why, and measures the server and the browser.\n\n\
+         *floors*, which do only what any log has to do.\n\n\
          | | |\n|-|-|\n\
          | machine | {} |\n| kernel | {} |\n| file system | {} |\n| compiler | {} |\n\
          | commit | {} |\n| date | {} |\n\
@@ -147,9 +133,7 @@ fn file_system(directory: &Path) -> String {
 fn commit() -> String {
     let commit = said("git", &["rev-parse", "--short=12", "HEAD"]);
     let changed = said("git", &["status", "--porcelain", "--untracked-files=no"]);
-    let ours =
-        |line: &&str| !line.ends_with("BENCHMARKS.md") && !line.contains("tests/bench/plots/");
-    if changed.lines().filter(ours).count() > 0 {
+    if !changed.is_empty() {
         commit + ", with uncommitted changes"
     } else {
         commit
@@ -199,52 +183,6 @@ pub fn goals(outcomes: &[Outcome]) -> String {
     let [missed, met] = counts;
     let _ = writeln!(text, "\n{met} goals are met, {missed} are missed.\n");
     text
-}
-
-/// Returns a table of proglog's ratios to [`PEERS`].
-fn peers(outcomes: &[Outcome]) -> String {
-    let mut text = format!(
-        "## Peers\n\n\
-         How many times as good proglog is. 2 means twice the speed, or half the time, space or memory.\n\n\
-         | workload | {} |\n|-|{}\n",
-        PEERS.join(" | "),
-        "-:|".repeat(PEERS.len()),
-    );
-    for outcome in outcomes {
-        let mut contenders = outcome.row.contenders.iter();
-        let own = contenders.find(|it| it.kind.group == Group::Proglog);
-        let ratios = PEERS.map(|peer| {
-            let (ours, theirs) = (outcome.of(own?.name)?, outcome.of(peer)?);
-            advantage(ours, theirs, outcome.row.unit)
-        });
-        if ratios.iter().any(Option::is_some) {
-            let cells = ratios.map(|ratio| ratio.map_or("-".to_owned(), Spread::ratio_text));
-            let _ = writeln!(text, "| {} | {} |", outcome.row.title, cells.join(" | "));
-        }
-    }
-    text.push('\n');
-    text
-}
-
-/// Returns a table of proglog's ratios to the floors that its goals name.
-fn floors(outcomes: &[Outcome]) -> String {
-    let mut text = "## Floors\n\n\
-        The same ratio, to a floor. The wasm engine's floors include the native log, and its own rate with one reader.\n\n\
-        | workload | floor | ratio |\n|-|-|-:|\n"
-        .to_owned();
-    for outcome in outcomes {
-        let row = &outcome.row;
-        let line = |goal| {
-            let name = judge(goal, outcome).to?;
-            let other = row.contenders.iter().find(|it| it.name == name)?;
-            let own = contender_of(goal);
-            let ratio = advantage(outcome.of(own)?, outcome.of(name)?, row.unit)?.ratio_text();
-            (other.kind.group == Group::Floor)
-                .then(|| format!("| {} | {name} | {ratio} |\n", title(outcome, own)))
-        };
-        text.extend(row.goals.iter().filter_map(line));
-    }
-    text + "\n"
 }
 
 /// Returns the name of the contender that has to meet a goal.

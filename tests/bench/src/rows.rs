@@ -11,7 +11,7 @@ use crate::{
     workload::{Kill, Workload},
 };
 
-/// A comparison of several contenders. It becomes a printed table, and a plot in BENCHMARKS.md.
+/// A comparison of several contenders. It becomes a table and a plot.
 pub struct Row {
     pub id: &'static str,
     pub title: &'static str,
@@ -367,7 +367,7 @@ fn syncs() -> Vec<Row> {
             RESERVED,
         ),
         Row {
-            note: "In the plot before, okaywal writes into 64 MiB of zeros that it has prepared before the clock starts. Here \
+            note: "In the row `synced_1`, okaywal writes into 64 MiB of zeros that it has prepared before the clock starts. Here \
                    those are used up, and all records are kept: okaywal grows its file, and proglog prepares more space.",
             ..row(
                 "synced_later",
