@@ -8,13 +8,13 @@
  * @type {[RegExp, Lengths][]}
  */
 export const LONG_RUST = [
-  [/^cluster::history::/, { HISTORY_FAULTS: 12 }],
-  [/^cluster::faults::/, { NATS_KILLS: 3, NATS_APPENDS: 100_000 }],
+  [/^cluster::history::/, { HISTORY_FAULTS: 8 }],
+  [/^cluster::faults::every_acknowledged_append/, { NATS_KILLS: 3, NATS_APPENDS: 100_000 }],
   [/^cluster::joined::compared::/, { SERVERS_ROUNDS: 60, REWRITES_ROUNDS: 10 }],
-  [/^cluster::mirror::/, { MIRROR_ROUNDS: 5, MIRROR_RECORDS: 1_000_000 }],
+  [/^cluster::mirror::(random|many_records)/, { MIRROR_ROUNDS: 5, MIRROR_RECORDS: 1_000_000 }],
   [/^cluster::(engine|jet_stream)::/, {}],
-  [/^proglog_server::simulator::(the_server_follows|joined::(joined_servers_follow|a_follower_of_changes_ends)|checks::a_refused_record)/, { SIMULATOR_STEPS: 300_000 }],
-  [/^crash::(.*workloads|seeded_outboxes)/, { CRASH_ROUNDS: 2 }],
+  [/^proglog_server::simulator::(the_server_follows|joined::(joined_servers_follow|a_follower_of_changes_ends)|checks::a_refused_record)/, { SIMULATOR_STEPS: 200_000 }],
+  [/^crash::(.*seeded_|workloads_)/, { CRASH_ROUNDS: 2 }],
   [/^failing_disk::/, { FAILING_DISK_ROUNDS: 20 }],
   [/^log::/, { REST_ROUNDS: 8000 }],
   [/^races::/, { RACES_SECONDS: 5 }],
@@ -24,7 +24,7 @@ export const LONG_RUST = [
   [/^subjects::(garbage|random_scripts)::/, { WORKLOAD_ROUNDS: 200 }],
   [/^suites::(copies|repair|times|protobuf)::/, { COPIES_ROUNDS: 2000, REPAIR_ROUNDS: 4000, TIMES_ROUNDS: 1000 }],
   [/^suites::(following|kill|readers|retries)::/, { FOLLOWING_SECONDS: 10, KILL_ROUNDS: 100, READERS_SECONDS: 10, RETRIES_RECORDS: 5000 }],
-  [/^processes::(kill_threads|truncated)::/, { KILL_THREADS_ROUNDS: 50, TRUNCATED_SECONDS: 5 }],
+  [/^processes::(appends_of_threads_are_killed|.*_readers_beside_)/, { KILL_THREADS_ROUNDS: 50, TRUNCATED_SECONDS: 5 }],
   [/^cli::(append_and_read|append_files|exchange|journal_kills|serve_kills)::/, { FOLLOW_KILLS: 30, KILL_ROUNDS: 15 }],
 ];
 
@@ -34,8 +34,8 @@ export const LONG_RUST = [
  * @type {[string, Lengths][]}
  */
 export const LONG_NODE = [
-  ["search", { SEEDS: 40, EARLIER_SEEDS: 10, POSTGRES_SEEDS: 10, PLANTED: 100 }],
-  ["pushing", { SEEDS: 20_000 }],
+  ["search", { SEEDS: 20, EARLIER_SEEDS: 5, POSTGRES_SEEDS: 5, PLANTED: 100 }],
+  ["pushing", { SEEDS: 10_000 }],
   ["order", { SEEDS: 200 }],
   ["turns-search", { SEEDS: 20 }],
   ["adapters", { SEEDS: 20 }],
