@@ -63,10 +63,12 @@ fn short_workloads_survive_every_stop() {
 
 #[test]
 fn workloads_of_three_steps_survive_every_stop() {
-    // One round tries every 17th workload, and 17 rounds try them all.
+    // One round tries every 17th workload, and 17 rounds try them all. The seed chooses the first.
     let rounds = proglog_seeds::variable("CRASH", "ROUNDS").unwrap_or(1_usize);
     let every = (17 / rounds.max(1)).max(1);
-    sound(Rules::Unix, Workload::short(3).step_by(every), 10_000);
+    let first = usize::try_from(proglog_seeds::first() % every as u64).unwrap();
+    let workloads = Workload::short(3).skip(first).step_by(every);
+    sound(Rules::Unix, workloads, 10_000);
 }
 
 #[test]
