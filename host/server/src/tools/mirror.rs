@@ -143,6 +143,8 @@ struct Pair {
     warnings: BTreeSet<&'static str>,
     /// The metadata files as they were last copied.
     files: BTreeMap<&'static str, Vec<u8>>,
+    /// The original's lowest offset at the last poll.
+    lowest: Offset,
     /// The copy's summary.
     summary: Option<Summary>,
     /// Whether the original was reported to have lost that summary.
@@ -554,6 +556,7 @@ impl Pair {
             keys: LiveKeys::default(),
             warnings: BTreeSet::new(),
             files: BTreeMap::new(),
+            lowest: Offset(0),
             summary: None,
             is_summary_lost: false,
             searched: BTreeSet::new(),
@@ -645,8 +648,11 @@ impl Pair {
             false => Vec::new(),
         };
         self.refresh_source()?;
-        if self.next()? < self.source.get()?.lowest_offset()? {
-            // Only files from after the removal have the summary and the producers of the removed records.
+        let lowest = self.source.get()?.lowest_offset()?;
+        let has_removal = mem::replace(&mut self.lowest, lowest) < lowest;
+        if has_removal || self.next()? < lowest {
+            // Only files from after a removal have the summary and the producers of the removed records. The removal
+            // may also have withdrawn the summary.
             files = self.changed_files()?;
             self.refresh_source()?;
         }
@@ -904,8 +910,14 @@ impl Pair {
             changed.extend(content.map(|content| (file, content)));
         }
         // Read the summary last and write it first, so that the copy never has the revision that followed its withdrawal.
-        if summary::describe(&self.from)? != self.summary {
-            let content = self.from.backend.read(summary::FILE)?;
+        // A removal can leave the file of a withdrawn summary. The copy keeps the removed records, and would serve it again.
+        let is_current = |it: &Summary| it.offset.is_none_or(|offset| offset >= self.lowest);
+        let current = summary::describe(&self.from)?.filter(is_current);
+        if current != self.summary {
+            let content = match current {
+                Some(_) => self.from.backend.read(summary::FILE)?,
+                None => None,
+            };
             changed.insert(0, (summary::FILE, content.unwrap_or_default()));
         }
         Ok(changed)

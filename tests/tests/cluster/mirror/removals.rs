@@ -18,6 +18,7 @@ use crate::{
 on_each_store!(plain:
     an_unrelated_log_is_left_as_it_is,
     a_refused_copy_stays_usable,
+    a_summary_that_a_removal_has_withdrawn_leaves_the_copy,
     removed_records_are_skipped_with_a_warning_if_they_may_have_deleted_a_key,
     a_key_whose_tombstone_was_compacted_is_removed_or_reported,
 );
@@ -105,6 +106,34 @@ fn a_refused_copy_stays_usable(store: &dyn Store) {
     assert_eq!(run(), Err(ErrorKind::Conflict));
     local(copy.path()).check_finished().unwrap();
     assert_eq!(values(&local(&copy.path().join("streams/a"))), "12");
+}
+
+fn a_summary_that_a_removal_has_withdrawn_leaves_the_copy(store: &dyn Store) {
+    let (server, copy) = (serve(store, "--dir shop"), tempdir().unwrap());
+    let open = || Mirror::new(store.home("shop"), local(copy.path()), Options::new());
+    for name in ["a", "b"] {
+        server.ok(&format!("PUT /v1/stream/{name}"), "1");
+        server.ok(&(server.summary_request(name) + "&history=keep"), "0");
+        for message in ["2", "3"] {
+            server.ok(&format!("POST /v1/stream/{name}"), message);
+        }
+    }
+    let is_copied = |name| copy.path().join(format!("streams/{name}/summary")).exists();
+    let withdraw = |name| {
+        server.ok(&format!("DELETE /v1/records/{name}?before=2"), "");
+        assert_eq!(server.status(&format!("GET /v1/summary/{name}")), 404);
+    };
+
+    let mut mirror = open();
+    catch_up(&mut mirror).unwrap();
+    withdraw("a");
+    catch_up(&mut mirror).unwrap();
+    assert_eq!(["a", "b"].map(is_copied), [false, true]);
+
+    drop(mirror);
+    withdraw("b");
+    catch_up(&mut open()).unwrap();
+    assert_eq!(["a", "b"].map(is_copied), [false, false]);
 }
 
 fn removed_records_are_skipped_with_a_warning_if_they_may_have_deleted_a_key(store: &dyn Store) {
