@@ -3,7 +3,7 @@
 use super::{
     run,
     step::{
-        Step::{self, CatchUp, KillFollower, Replace, Store, Write},
+        Step::{self, CatchUp, KillFollower, Replace, Round, Store, Write},
         Stop,
     },
     writer::{Scheme, Setup},
@@ -53,6 +53,15 @@ fn a_file_that_is_truncated_refilled_and_replaced_loses_no_line() {
     for keeps_backup in [false, true] {
         let replace = Replace { keeps_backup };
         check(COPIED, &[ROTATE, CatchUp, ROTATE, write(), replace]);
+    }
+}
+
+#[test]
+fn a_copy_is_finished_although_it_begins_with_all_of_the_replaced_file() {
+    for keeps_backup in [false, true] {
+        let replace = Replace { keeps_backup };
+        // The first round finishes the rotated part, and the second stops in the middle of the new banner.
+        check(COPIED, &[CatchUp, ROTATE, Round, Round, ROTATE, replace]);
     }
 }
 
