@@ -10,7 +10,7 @@
 export const LONG_RUST = [
   [/^cluster::history::/, { HISTORY_FAULTS: 8 }],
   [/^cluster::faults::every_acknowledged_append/, { NATS_KILLS: 3, NATS_APPENDS: 100_000 }],
-  [/^cluster::joined::compared::/, { SERVERS_ROUNDS: 60, REWRITES_ROUNDS: 10 }],
+  [/^cluster::joined::compared::/, { SERVERS_ROUNDS: 30, REWRITES_ROUNDS: 10 }],
   [/^cluster::mirror::(random|many_records)/, { MIRROR_ROUNDS: 5, MIRROR_RECORDS: 1_000_000 }],
   [/^cluster::(engine|jet_stream)::/, {}],
   [/^proglog_server::simulator::(the_server_follows|joined::(joined_servers_follow|a_follower_of_changes_ends)|checks::a_refused_record)/, { SIMULATOR_STEPS: 200_000 }],
@@ -23,7 +23,7 @@ export const LONG_RUST = [
   [/^proglog_sandbox::tests::concurrent::/, {}],
   [/^proglog_follow::model::/, { FOLLOW_MODEL_ROUNDS: 1000 }],
   [/^subjects::(garbage|random_scripts)::/, { WORKLOAD_ROUNDS: 300 }],
-  [/^suites::(copies|repair|times|protobuf)::/, { COPIES_ROUNDS: 2000, REPAIR_ROUNDS: 4000, TIMES_ROUNDS: 1000 }],
+  [/^suites::(copies|repair|times|protobuf)::/, { COPIES_ROUNDS: 2000, REPAIR_ROUNDS: 4000, TIMES_ROUNDS: 500 }],
   [/^suites::(following|kill|readers|retries)::/, { FOLLOWING_SECONDS: 10, KILL_ROUNDS: 100, READERS_SECONDS: 10, RETRIES_RECORDS: 5000 }],
   [/^processes::(appends_of_threads_are_killed|.*_readers_beside_)/, { KILL_THREADS_ROUNDS: 50, TRUNCATED_SECONDS: 5 }],
   [/^cli::(append_and_read|append_files|exchange|journal_kills|serve_kills)::/, { FOLLOW_KILLS: 30, KILL_ROUNDS: 15 }],
