@@ -150,6 +150,15 @@ impl Round<'_> {
                     .is_some_and(|at| at != frame.position)
         };
         let (mut plan, mut repair) = (planned(plan), planned(repair));
+        // Damage can reach into the last store's trailing zeros, which the repair trims first.
+        let store = &self.before[&format!("{last}.store")];
+        let zeros_from = store.iter().rposition(|&it| it != 0).map_or(0, |it| it + 1) as u64;
+        let all_lost = plan.lost.iter_mut().chain(&mut repair.lost);
+        for lost in all_lost.filter(|it| it.segment.0 == last) {
+            if let Some(kept) = &mut lost.bytes {
+                kept.bytes = kept.bytes.min(zeros_from.saturating_sub(kept.position));
+            }
+        }
         let saves_more = repair.offsets_lost() < plan.offsets_lost();
         if saves_more && self.original.frames.iter().any(has_moved) {
             for lost in &repair.lost {
