@@ -68,7 +68,7 @@ test-slow: setup-rust setup-node ## all that `make test` leaves out: linters, lo
 	@exec node tests/runner/main.mjs slow $(GROUP)
 
 test-long: export PROGLOG_TEST_SECONDS_MAX ?= 1200
-test-long: setup ## run the simulator, the random tests and the kills for longer, with new seeds; takes under an hour (SEED=)
+test-long: setup ## run the simulator, the random tests and the kills for longer, with new seeds (SEED=)
 	@.ci/setup patroni
 	@PROGLOG_SEED=$${PROGLOG_SEED:-$$(od -An -N4 -tu4 /dev/urandom | tr -d ' ')} exec node tests/runner/main.mjs long
 
