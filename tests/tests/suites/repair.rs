@@ -7,9 +7,7 @@ use std::{
 };
 
 use fastrand::Rng;
-use proglog::{
-    Clock, Error, GapCause, Log, Offset, Options, Repair, SetAsideReason, maintain::Lost,
-};
+use proglog::{Clock, Error, GapCause, Log, Offset, Options, Repair, SetAsideReason};
 use proglog_tests::{
     damage::{Damaged, Frame, Original, bases, damaged, files_in, memory_directory, written},
     seeds,
@@ -126,7 +124,7 @@ impl Round<'_> {
         );
         let repair = Log::repair(self.directory, self.options.clone()).unwrap();
         self.what = format!("closed: {}, {repair:?}", self.closed);
-        self.check_plan(&plan, &repair);
+        assert_eq!(planned(&repair), planned(&plan), "{}", self.what);
 
         let log = Log::open_read_only(self.directory, self.options.clone()).unwrap();
         let report = log.verify().unwrap();
@@ -137,40 +135,6 @@ impl Round<'_> {
         self.check_kept(&repair);
         self.check_untouched(&inodes);
         self.check_goes_on();
-    }
-
-    /// Checks that the repair did what was planned. If bytes were inserted into the last store or removed from it, the
-    /// repair may save records there that the plan gave up, because it scans that store again after sealing it.
-    fn check_plan(&self, plan: &Repair, repair: &Repair) {
-        let last = *bases(&self.before).last().unwrap();
-        let has_moved = |frame: &Frame| {
-            frame.base == last
-                && self
-                    .position_of(frame)
-                    .is_some_and(|at| at != frame.position)
-        };
-        let (mut plan, mut repair) = (planned(plan), planned(repair));
-        // Damage can reach into the last store's trailing zeros, which the repair trims first.
-        let store = &self.before[&format!("{last}.store")];
-        let zeros_from = store.iter().rposition(|&it| it != 0).map_or(0, |it| it + 1) as u64;
-        let all_lost = plan.lost.iter_mut().chain(&mut repair.lost);
-        for lost in all_lost.filter(|it| it.segment.0 == last) {
-            if let Some(kept) = &mut lost.bytes {
-                kept.bytes = kept.bytes.min(zeros_from.saturating_sub(kept.position));
-            }
-        }
-        let saves_more = repair.offsets_lost() < plan.offsets_lost();
-        if saves_more && self.original.frames.iter().any(has_moved) {
-            for lost in &repair.lost {
-                let covers = |it: &Lost| it.first <= lost.first && lost.last <= it.last;
-                assert!(plan.lost.iter().any(covers), "{plan:?} {}", self.what);
-            }
-            for changes in [&mut plan, &mut repair] {
-                changes.lost.retain(|it| it.segment.0 != last);
-                changes.set_aside.retain(|it| it.segment.0 != last);
-            }
-        }
-        assert_eq!(repair, plan, "{}", self.what);
     }
 
     /// Checks that each offset has its record, or is reported as lost for a reason that the damage explains.
