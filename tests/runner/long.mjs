@@ -41,7 +41,7 @@ export const LONG_NODE = [
   ["turns-search", { SEEDS: 20 }],
   ["adapters", { SEEDS: 20 }],
   ["changes", {}],
-  ["package", {}],
+  ["package", { KILL_ROUNDS: 100 }],
 ];
 
 /**

@@ -101,7 +101,7 @@ async function runLong() {
     rust: (program, isInLane) =>
       LONG_RUST.flatMap(([pattern, lengths]) => program.jobs((test) => isInLane(test) && pattern.test(test), variablesOf(lengths))),
     required: LONG_RUST.map(([pattern]) => pattern),
-    node: [...LONG_NODE.map(([name, lengths]) => nodeJob(name, variablesOf(lengths))), nodeJob("package", { BROWSER: "firefox" })],
+    node: [...LONG_NODE.map(([name, lengths]) => nodeJob(name, variablesOf(lengths))), nodeJob("package", { BROWSER: "firefox", ...variablesOf({ KILL_ROUNDS: 100 }) })],
     checks: [commandJob(["make", "--no-print-directory", "shuttle"], variablesOf({ SHUTTLE_ROUNDS: 50 }))],
     // `.ci/planted` changes source files for a while, so nothing else may be compiled beside it.
     last: [...["streams", "streams_stored", "balanced"].map((name) => nodeJob(name)), make("openapi"), commandJob([".ci/planted"])],
