@@ -261,3 +261,27 @@ test("a frozen leader hands over, catches up when it wakes, and does not bring a
     await Promise.all([plain.stop(), host.kill()]);
   }
 });
+
+test("a tab that wakes empties a removed replica before it closes, however late the leader answers its subscribers", async () => {
+  const [wakes, removes] = [await site.newEmptyPage(), await site.newEmptyPage()];
+  // Attaching does not block later calls. This leader lets all of them overtake a subscriber that attaches again.
+  const text = `import "${site.origin}/src/replica/worker.js";
+    import { Hub } from "${site.origin}/src/replica/hub.js";
+    const { perform } = Hub.prototype;
+    Hub.prototype.perform = async function (call, args, post) {
+      const isHeldBack = call === "attach" && args[1].view && args[2] === "leader";
+      return isHeldBack ? () => new Promise(() => {}) : perform.call(this, call, args, post);
+    };`;
+  await run(wakes, `void (globalThis.script = URL.createObjectURL(new Blob([${JSON.stringify(text)}], { type: "text/javascript" })))`);
+  await open(wakes, "woken", { user: "woken", online: false });
+  await run(wakes, `(
+    globalThis.heard = [],
+    replicas.woken.subscribe(({ reset, pending }) => heard.push([reset, pending.length])),
+    await replicas.woken.append("removed"),
+    replicas.woken.onStatus(({ error }) => error && heard.push(error.kind)),
+    document.dispatchEvent(new Event("freeze")))`);
+  await run(removes, `(await import("/src/replica.js")).Replica.remove("${server.url}v1/stream/woken", { user: "woken" })`);
+  await run(wakes, `document.dispatchEvent(new Event("resume"))`);
+  await becomes(() => run(wakes, "replicas.woken.status.error?.kind"), "Closed");
+  assert.deepEqual(await run(wakes, "[shown.woken, heard]"), [[], [[true, 0], [false, 1], [true, 0], "Closed"]]);
+});

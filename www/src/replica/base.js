@@ -70,8 +70,8 @@ export class ReplicaBase {
   #watches = new Set();
   /** The encoded appends that have no answer yet. @type {Set<import("../../frame.js").Bytes>} */
   #unsaved = new Set();
-  /** The functions that stop the subscribers. @type {Set<() => void>} */
-  #stops = new Set();
+  /** @type {Set<{ stop: () => void, clear: () => void }>} */
+  #subscribers = new Set();
   /** The offset after the last confirmed record delivered to subscribers. */
   #seen = 0;
   #isDownloaded = false;
@@ -139,7 +139,7 @@ export class ReplicaBase {
     this.#check();
     const drafts = asArgument(() => Array.from(asList(records), (record) => this.#codec.draft(record, this.#client.newId())));
     const ids = drafts.map(({ id }) => id);
-    const seen = this.#options.rebase && (this.#stops.size > 0 ? this.#seen : Number.MAX_SAFE_INTEGER);
+    const seen = this.#options.rebase && (this.#subscribers.size > 0 ? this.#seen : Number.MAX_SAFE_INTEGER);
     const append = { target: this.#target, entries: asArgument(() => encode(drafts)), id: ids.at(-1), seen, wish: this.#wish };
     if (ids.length === 0) return ids;
     this.#wish.isReading = false;
@@ -188,7 +188,8 @@ export class ReplicaBase {
      * have no item in `sequences`, and stay until the next reset.
      */
     let [pending, sequences, doubted] = /** @type {[Entry[], number[], number]} */ ([[], [], 0]);
-    const hear = (/** @type {any} */ { changes }) => {
+    /** @param {any} [changes] if omitted, the subscriber is reset to no records */
+    const deliver = (changes) => {
       const { view, floor, reset, added: frames } = changes ?? { view: wish.view, added: NO_BYTES, reset: { doubted: NO_BYTES, redacted: [] } };
       if (reset) {
         pending = codec.entries(reset.doubted);
@@ -210,12 +211,14 @@ export class ReplicaBase {
       this.#show();
     };
     const stop = () => {
-      if (!this.#stops.delete(stop)) return;
+      if (!this.#subscribers.delete(subscriber)) return;
       client.listeners.delete(wish.id);
       this.#ask("detach", wish.id).catch(() => {});
     };
+    const subscriber = { stop, clear: deliver };
+    const hear = (/** @type {any} */ { changes, removed }) => (removed ? this.#endRemoved(removed) : deliver(changes));
     client.listeners.set(wish.id, { hear, rejoin: () => this.#attach(wish, "leader"), end: stop });
-    this.#stops.add(stop);
+    this.#subscribers.add(subscriber);
     this.#attach(wish);
     return stop;
   }
@@ -438,9 +441,25 @@ export class ReplicaBase {
       const reported = { ...status, pending: status.pending ?? this.#reported.pending, error: status.error && receiveError(status.error) };
       return this.#show(reported, this.#isDownloaded !== wasDownloaded);
     }
-    // Wait one round trip before closing, so that the subscribers hear of the removal first.
-    if (removed) return this.#ask("look").finally(() => this.#end(receiveError(removed), 0)).catch(() => {});
+    if (removed) return this.#endRemoved(removed);
     return client.reply(this.#target, news.call, () => callBack(news, this.#options, this.#codec, () => client.newId("r")));
+  }
+
+  /**
+   * Empties all subscribers and closes the replica, whichever of them hears of its removal first. They attach to a new
+   * leader one by one, so the others might hear of it only after the replica is closed.
+   *
+   * @param {import("../error.js").SentError} reason
+   */
+  #endRemoved(reason) {
+    // Close after the earlier calls, so that `watch` still rolls back the appends that fail.
+    this.#ask("look").finally(() => this.#end(receiveError(reason), 0)).catch(() => {});
+    for (const subscriber of [...this.#subscribers]) {
+      // An earlier listener may have stopped this one.
+      if (!this.#subscribers.has(subscriber)) continue;
+      subscriber.stop();
+      subscriber.clear();
+    }
   }
 
   /** Updates the status from the hub's report and this page's own errors. */
@@ -494,7 +513,7 @@ export class ReplicaBase {
     this.#ended = reason;
     this.#stopListening();
     this.#watches.forEach((watch) => watch.stop());
-    this.#stops.forEach((stop) => stop());
+    this.#subscribers.forEach(({ stop }) => stop());
     const detach = async () => {
       const [{ id, isOnline, create, revive }, { token, resend }] = [this.#wish, this.#options];
       // `pending` now includes all earlier appends. Attach the drain before detaching, to keep the connection open.
