@@ -185,6 +185,12 @@ pub trait JoinedHome {
     /// Replaces `file` if the metadata files are still at `version`, and otherwise fails as a lost race. A successful
     /// write can also be reported as a lost race, if its response was lost and the file was overwritten since.
     fn write_if(&self, file: &str, content: &[u8], version: FilesVersion) -> Result<()>;
+    /// Like [`JoinedHome::write_if`], but removes `file`. Only a storage that [can rewrite](HomeBackend::can_rewrite)
+    /// needs this.
+    fn remove_if(&self, _file: &str, _version: FilesVersion) -> Result<()> {
+        let message = "this storage cannot remove a file on a condition";
+        Err(crate::Error::new(crate::ErrorKind::Unsupported, message))
+    }
     /// Erases the stream if its metadata files are still at `version`.
     fn erase_if(&self, version: FilesVersion) -> Result<()>;
     /// Extends the lease that reserves a stream's name during creation. Call it on the home from

@@ -294,6 +294,10 @@ impl JoinedHome for PostgresHome {
         self.replace(file, Some(content), Some(version))
     }
 
+    fn remove_if(&self, file: &str, FilesVersion(version): FilesVersion) -> Result<()> {
+        self.replace(file, None, Some(version))
+    }
+
     fn erase_if(&self, FilesVersion(version): FilesVersion) -> Result<()> {
         let is_erased = self.erase(Selection::of_version(version))?;
         is_erased.then_some(()).ok_or_else(lost_race)

@@ -79,6 +79,33 @@ fn a_redaction_reaches_forks_summaries_and_the_caches_of_other_servers() {
 }
 
 #[test]
+fn a_redaction_erases_summaries_that_a_removal_has_withdrawn() {
+    let postgres = Postgres::shared();
+    let [a, b] = &two_servers(&postgres);
+    let withdraw_summary = |name: &str| {
+        b.ok(&(b.summary_request(name) + "&history=keep"), r#""secret""#);
+        for message in ["1", "2"] {
+            b.ok(&format!("POST /v1/stream/{name}"), message);
+        }
+        b.ok(&format!("DELETE /v1/records/{name}?before=2"), "");
+        assert_eq!(b.status(&format!("GET /v1/summary/{name}")), 404);
+    };
+
+    // Only the source still has the record.
+    a.ok("PUT /v1/stream/s", r#""secret""#);
+    assert_eq!(fork(b, "s", "f"), 201);
+    withdraw_summary("f");
+    a.ok("DELETE /v1/records/s?offset=0", "");
+    assert_eq!(copies(&postgres, "secret"), "0");
+
+    // No stream has the record, so the answer is the same as from a directory.
+    a.ok("PUT /v1/stream/alone", r#""secret""#);
+    withdraw_summary("alone");
+    assert_eq!(a.status("DELETE /v1/records/alone?offset=0"), 404);
+    assert_eq!(copies(&postgres, "secret"), "0");
+}
+
+#[test]
 fn a_redaction_reaches_a_fork_and_a_summary_that_come_just_before_its_commit() {
     let postgres = Postgres::shared();
     let [a, b] = &two_servers(&postgres);

@@ -285,6 +285,10 @@ impl JoinedHome for MemoryHome {
         self.replace_if(file, Some(content), version)
     }
 
+    fn remove_if(&self, file: &str, FilesVersion(version): FilesVersion) -> Result<()> {
+        self.replace_if(file, None, version)
+    }
+
     fn erase_if(&self, FilesVersion(version): FilesVersion) -> Result<()> {
         let is_erased = self.erase_where(|it| it.files_condition() == version)?;
         is_erased.then_some(()).ok_or_else(lost_race)

@@ -124,8 +124,10 @@ impl Clustered {
     }
 
     /// Returns a stream, followed by all readable streams that share this offset with it through forks, each up to date.
+    /// Erases their withdrawn summaries, which the later steps do not see.
     fn load_family(&self, stream: &Arc<Stream>, offset: Offset) -> Outcome<Vec<Arc<Stream>>> {
         refresh(stream)?;
+        erase_withdrawn_summary(stream)?;
         let (mut family, mut ids) = (vec![Arc::clone(stream)], HashSet::from([stream.config.id]));
         let inherits = |it: &Stream| offset < it.config.sub_offsets().end;
         let mut at = 0;
@@ -140,6 +142,7 @@ impl Clustered {
                         && (inherits(&found) || source.as_ref().is_some_and(|it| it.id == id))
                     {
                         refresh(&found)?;
+                        erase_withdrawn_summary(&found)?;
                         family.push(found);
                     }
                     Ok(())
@@ -229,6 +232,32 @@ fn refresh(stream: &Stream) -> Outcome<()> {
     } else {
         Ok(())
     }
+}
+
+/// Removes the file of a summary that lies below the lowest offset. A single server does so when it removes the records.
+/// Fails as a lost race if the files change meanwhile, because another server may have stored a newer summary.
+fn erase_withdrawn_summary(stream: &Stream) -> Outcome<()> {
+    let (log, home) = (stream.log(), stream.file.home());
+    let is_withdrawn = || -> Outcome<bool> {
+        let lowest = log.inspect(|engine, _| Ok(engine.lowest_offset()?))?;
+        if lowest == Offset(0) {
+            return Ok(false);
+        }
+        let end = summary::describe(home)?.and_then(|it| it.offset);
+        Ok(end.is_some_and(|it| it < lowest))
+    };
+    if let Some(joined) = home.joined()
+        && !stream.is_erased()
+        && is_withdrawn()?
+    {
+        // Check again after reading the version, so that the condition protects what was checked.
+        let version = joined.version()?;
+        refresh(stream)?;
+        if is_withdrawn()? {
+            joined.remove_if(summary::FILE, version)?;
+        }
+    }
+    Ok(())
 }
 
 /// Redacts `record` if the log still has it, or a damaged record in its place.
