@@ -527,6 +527,14 @@ impl<B: Backend> Segment<B> {
         })
     }
 
+    /// Checks every byte of this recovered segment as if it were sealed, without its torn tail and prepared space.
+    pub(crate) fn verify_as_sealed(&self) -> Result<SegmentReport, BoxedError> {
+        let (store, index) = (&self.files.store, Some(&self.files.index));
+        let (base, place) = (self.base(), Place::Sealed { next: self.next });
+        let start = Scanned::at_start(base);
+        Ok(examine(store, index, base, place, None, start, &self.options)?.1)
+    }
+
     /// Returns the first offset of the gap between this segment and the next one, if the next segment begins with such
     /// a gap.
     fn gap_after(backend: &B, place: Place) -> Result<Option<Offset>, BoxedError> {

@@ -253,6 +253,39 @@ fn what_is_lost_is_told_for_the_reason_it_was_found_for() -> Result<()> {
     Ok(())
 }
 
+/// A repair trims the prepared space off the last store before it looks for the records after the damage.
+#[test]
+fn the_plan_is_right_if_a_byte_was_cut_out_before_prepared_space() -> Result<()> {
+    let backend = MemoryBackend::new();
+    let log = Log::open_on(backend.clone(), Options::new().clock(Clock::NONE))?;
+    for _ in 0..26 {
+        log.append("")?;
+    }
+    log.close()?;
+    let sound = files(&backend);
+    let summary = |repair: &Repair| {
+        let lost = repair.lost.iter().map(|it| {
+            let bytes = it.bytes.as_ref().map(|kept| (kept.position, kept.bytes));
+            (it.first, it.last, it.reason, bytes)
+        });
+        let set_aside = repair.set_aside.iter();
+        let set_aside = set_aside.map(|it| (it.reason, it.bytes.position, it.bytes.bytes));
+        (lost.collect::<Vec<_>>(), set_aside.collect::<Vec<_>>())
+    };
+    for at in 0..sound["0.store"].len() {
+        let mut store = sound["0.store"].clone();
+        store.remove(at);
+        // A length that has moved by one byte can end in these zeros.
+        store.resize(4096, 0);
+        let backend = memory(&sound);
+        backend.insert("0.store", store);
+        let plan = Log::plan_repair_on(backend.clone(), options())?;
+        let repair = Log::repair_on(backend, options())?;
+        assert_eq!(summary(&plan), summary(&repair), "without byte {at}");
+    }
+    Ok(())
+}
+
 #[test]
 fn a_repair_with_nothing_to_do_changes_nothing() -> Result<()> {
     let backend = memory(&written()?);

@@ -292,13 +292,17 @@ impl<'a, B: Backend> Repairing<'a, B> {
             if is_whole && found.index == IndexState::Sound {
                 repairing.sound.insert(base, next);
             }
-            let plan = Plan::of(&found, Some(next));
+            let plan = Plan::of(&found, next);
             repairing.take(base, &plan);
             Ok(())
         })?;
         let active = self.verify(last, Place::Last)?;
-        let plan = Plan::of(&active, None);
-        self.take(last, &plan);
+        if !active.damage.is_empty() {
+            // The repair trims and seals this segment before it scans it, and that scan can find more records.
+            self.found = Plan::of(&active, active.next).lost;
+            let sealed = found.active.verify_as_sealed()?;
+            self.take(last, &Plan::of(&sealed, found.active.next_offset()));
+        }
         Ok(&self.repair)
     }
 
@@ -389,7 +393,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
             // index to cover records that are missing after the segment.
             found.index = index;
         }
-        let plan = Plan::of(&found, Some(next));
+        let plan = Plan::of(&found, next);
         self.take(base, &plan);
         // Create the gap's segment first. If this segment's index were shortened first, a crash in between could make
         // this segment look unsealed, and recovery would drop all later segments.
@@ -451,16 +455,13 @@ struct Plan {
 }
 
 impl Plan {
-    /// Plans the repair of a segment. `next` is the base of the next segment, or `None` for the last segment while it
-    /// is not sealed.
-    fn of(found: &SegmentReport, next: Option<Offset>) -> Self {
+    /// Plans the repair of a segment. `next` is the base of the next segment.
+    fn of(found: &SegmentReport, next: Offset) -> Self {
         let mut plan = Self::default();
         let base = found.base;
         for damage in &found.damage {
             let first = damage.first;
-            let last = damage
-                .last
-                .min(next.map_or(damage.last, |next| Offset(next.0 - 1)));
+            let last = damage.last.min(Offset(next.0.saturating_sub(1)));
             if damage.bytes_only || first > last {
                 plan.set_aside.push(SetAside::of(damage, base));
                 continue;
@@ -491,7 +492,7 @@ impl Plan {
         };
         // An index that points past the end of the store shows that the store was truncated. Otherwise this segment may
         // be intact, and the missing records belonged to segments that are gone.
-        let was_cut = next.is_none() || found.index == IndexState::Disagrees || at_end.last == base;
+        let was_cut = found.index == IndexState::Disagrees || at_end.last == base;
         let fits = at_end.last.next().since(base) <= GAP_ENTRIES_MAX;
         if (plan.is_to_rewrite || was_cut) && fits {
             plan.is_to_rewrite = true;
