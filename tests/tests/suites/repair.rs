@@ -30,7 +30,7 @@ enum Of {
     Claimed,
     /// The frame is intact, but its offset is implausible: the damaged bytes before it cannot hold the missing records.
     CutOut,
-    /// An intact record of the book's program that has no intact record after it.
+    /// An intact record of the book's program that directly follows inserted bytes, or has no intact record after it.
     UncheckedAlone,
     /// An intact gap that begins before its segment, but is not the first frame of its store any more.
     GapNotFirst,
@@ -250,10 +250,15 @@ impl Round<'_> {
         let kept = stretch.bytes.as_ref().expect(what);
         let from = usize::try_from(kept.position).unwrap();
         let bytes = &self.before[&format!("{}.store", frames[n].base)];
-        // The repair reads the first damaged bytes as a frame length, which may reach into this frame.
-        let claims = bytes[from..].first_chunk().is_some_and(|length| {
-            let claimed = u64::from_be_bytes(*length);
-            claimed <= 1 << 30 && kept.position + 8 + claimed > position as u64
+        // The repair reads the first damaged bytes as a frame length, which may reach into this frame. So may the length
+        // after it, because a kill can leave two unfinished frames.
+        let claimed_end = |start: usize| {
+            let length = u64::from_be_bytes(*bytes.get(start..)?.first_chunk()?);
+            (length <= 1 << 30).then(|| start + 8 + usize::try_from(length).unwrap())
+        };
+        let claims = claimed_end(from).is_some_and(|end| {
+            let is_unfinished = || end < position && bytes[end - 1] == 0;
+            end > position || (is_unfinished() && claimed_end(end).is_some_and(|it| it > position))
         });
         let beside = |other: Option<&Frame>| {
             other.is_some_and(|f| f.base == frames[n].base && self.position_of(f).is_some())
@@ -274,8 +279,9 @@ impl Round<'_> {
         if (claims && from < position) || follows_unchecked {
             return Of::Claimed;
         }
+        let follows_stray_bytes = lost_before == 0 && position > from;
         assert!(
-            !frames[n].is_checked && !beside(frames.get(n + 1)),
+            !frames[n].is_checked && (follows_stray_bytes || !beside(frames.get(n + 1))),
             "an intact frame was given up: {what}"
         );
         Of::UncheckedAlone
