@@ -267,7 +267,8 @@ impl Family {
         let (mut copies, mut found) = (self.copies_since_mark()?, None);
         while let Some(copy) = order::take_earliest(&mut copies, &self.parts) {
             // A copy from before the last write to `old` does not continue it, even if it begins with the same lines.
-            let is_later = copy.modified_ns >= old.part.modified_ns;
+            // Compressing can round a time down, so a copy that follows the one found needs no later time.
+            let is_later = found.is_some() || copy.modified_ns >= old.part.modified_ns;
             match self.open_if_marked(copy)? {
                 Some(copy) if is_later && copy.begins_with(old)? => return Ok(found),
                 Some(copy) if found.is_none() && !old.begins_with(&copy)? => found = Some(copy),
