@@ -3,7 +3,7 @@
 use super::{
     run,
     step::{
-        Step::{self, CatchUp, KillFollower, Replace, Round, Store, Write},
+        Step::{self, CatchUp, Destroy, KillFollower, Replace, Round, Store, Write},
         Stop,
     },
     writer::{Scheme, Setup},
@@ -118,4 +118,18 @@ fn a_release_is_finished_although_the_next_one_has_a_part_from_between_its_own()
             ROLL_BACK,
         ],
     );
+}
+
+#[test]
+fn a_note_tells_of_a_release_that_is_emptied_and_rotated_unread_after_a_rollback() {
+    let empty = Destroy { deletes: false };
+    run(&[DEPLOYED], false, |world| {
+        for step in [CatchUp, MOVE, CatchUp, Store, ROLL_BACK, empty, ROTATE] {
+            world.step(0, &step);
+        }
+        world.writers[0].finish();
+        world.catch_up();
+        let is_noted = |it: &String| it.contains("its lines are missing");
+        assert!(world.notes.iter().any(is_noted), "{:?}", world.notes);
+    });
 }

@@ -97,6 +97,10 @@ pub(super) struct Writer {
     destroyed: HashSet<usize>,
     /// The index of the current part's first line.
     first: usize,
+    /// Whether the current file is from before a rollback. The follower recognizes such a file only by its content.
+    is_resumed: bool,
+    /// The index of the first line since a resumed file was emptied. If that file is rotated unread, it is skipped.
+    emptied_at: Option<usize>,
     pub(super) was_destroyed: bool,
     /// All lines that the log has ever had.
     pub(super) appended: Vec<String>,
@@ -127,6 +131,8 @@ impl Writer {
             written: Vec::new(),
             destroyed: HashSet::new(),
             first: 0,
+            is_resumed: false,
+            emptied_at: None,
             was_destroyed: false,
             appended: Vec::new(),
             pieces: HashMap::new(),
@@ -294,6 +300,10 @@ impl Writer {
                 .unwrap();
         }
         tick();
+        if let Some(first) = self.emptied_at.take() {
+            self.destroyed.extend(first..self.written.len());
+        }
+        self.is_resumed = false;
         self.begin_part();
         if let Some(at) = self
             .setup
@@ -349,6 +359,8 @@ impl Writer {
         self.finish();
         self.destroyed.extend(self.first..self.written.len());
         self.was_destroyed = true;
+        self.is_resumed &= !deletes;
+        self.emptied_at = self.is_resumed.then_some(self.written.len());
         if deletes {
             fs::remove_file(fs::canonicalize(self.path()).unwrap()).unwrap();
         }
@@ -366,6 +378,8 @@ impl Writer {
         self.finish();
         if self.setup.scheme == Scheme::Deployment {
             tick();
+            self.is_resumed = rolls_back && self.previous.is_some();
+            self.emptied_at = None;
             let release = fs::read_link(&self.directory).unwrap();
             let left = (release, std::mem::take(&mut self.parts), self.position);
             if let Some((release, parts, position)) =
