@@ -99,7 +99,8 @@ pub(super) struct Writer {
     first: usize,
     /// Whether the current file is from before a rollback. The follower recognizes such a file only by its content.
     is_resumed: bool,
-    /// The index of the first line since a resumed file was emptied. If that file is rotated unread, it is skipped.
+    /// The index of the first line since a resumed file was emptied. After a rotation these lines may be missing,
+    /// because the follower skips the file if it has not read it.
     emptied_at: Option<usize>,
     pub(super) was_destroyed: bool,
     /// All lines that the log has ever had.
