@@ -23,6 +23,8 @@ pub(super) const SHARED: [&str; 2] = ["lasting-shared", "lasting-trimmed"];
 const REQUESTS_A_NAME: u64 = 20;
 /// The attempts allowed for a request during a rolling restart: two for each server.
 const CALM_ATTEMPTS_MAX: usize = 6;
+/// The requests allowed for reaching a stream's end. With a planted bug, a server can report an end that it never reaches.
+const PAGES_MAX: usize = 1000;
 
 /// The state that all clients share.
 pub(super) struct Load {
@@ -294,7 +296,7 @@ impl<'a> Client<'a> {
 
     /// Reads from the client's cursor to the stream's end, and returns the new cursor.
     fn read_on(&mut self, stream: &str, live: &str) -> String {
-        loop {
+        for _ in 0..PAGES_MAX {
             let (held, began) = (self.cursors.get(stream).cloned(), self.now());
             let from = held.as_ref().map(|it| offset_of(&it.text));
             let cursor = held.as_ref().map_or("-1", |it| &it.text).to_owned();
@@ -339,6 +341,8 @@ impl<'a> Client<'a> {
                 return answer.cursor;
             }
         }
+        self.surprise(format!("{stream} has no end after {PAGES_MAX} reads"));
+        "-1".to_owned()
     }
 
     /// Trims the stream. Reads it first, because the checker must see every message.
