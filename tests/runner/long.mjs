@@ -3,11 +3,12 @@
 /** @typedef {Record<string, number>} Lengths environment variables, without the prefix `PROGLOG_` */
 
 /**
- * The randomized Rust tests. A pattern matches `PROGRAM::TEST`.
+ * The randomized Rust tests. A pattern matches `PROGRAM::TEST`. They start in this order, so put the longest first.
  *
  * @type {[RegExp, Lengths][]}
  */
 export const LONG_RUST = [
+  [/^subjects::(garbage|random_scripts)::/, { WORKLOAD_ROUNDS: 300 }],
   [/^cluster::history::/, { HISTORY_FAULTS: 8 }],
   [/^cluster::faults::every_acknowledged_append/, { NATS_KILLS: 3, NATS_APPENDS: 100_000 }],
   [/^cluster::joined::compared::/, { SERVERS_ROUNDS: 30, REWRITES_ROUNDS: 10 }],
@@ -22,7 +23,6 @@ export const LONG_RUST = [
   [/^proglog::/, { AWAITED_ROUNDS: 3000 }],
   [/^proglog_sandbox::tests::concurrent::/, {}],
   [/^proglog_follow::model::/, { FOLLOW_MODEL_ROUNDS: 1000 }],
-  [/^subjects::(garbage|random_scripts)::/, { WORKLOAD_ROUNDS: 300 }],
   [/^suites::(copies|repair|times|protobuf)::/, { COPIES_ROUNDS: 2000, REPAIR_ROUNDS: 4000, TIMES_ROUNDS: 500 }],
   [/^suites::(following|kill|readers|retries)::/, { FOLLOWING_SECONDS: 10, KILL_ROUNDS: 100, READERS_SECONDS: 10, RETRIES_RECORDS: 5000 }],
   [/^processes::(appends_of_threads_are_killed|.*_readers_beside_)/, { KILL_THREADS_ROUNDS: 50, TRUNCATED_SECONDS: 5 }],
@@ -35,13 +35,13 @@ export const LONG_RUST = [
  * @type {[string, Lengths][]}
  */
 export const LONG_NODE = [
-  ["search", { SEEDS: 20, EARLIER_SEEDS: 5, POSTGRES_SEEDS: 5, PLANTED: 100 }],
-  ["pushing", { SEEDS: 10_000 }],
-  ["order", { SEEDS: 200 }],
+  ["search", { SEEDS: 20, EARLIER_SEEDS: 5, POSTGRES_SEEDS: 5 }],
   ["turns-search", { SEEDS: 20 }],
-  ["adapters", { SEEDS: 20 }],
-  ["changes", {}],
   ["package", { KILL_ROUNDS: 100 }],
+  ["adapters", { SEEDS: 20 }],
+  ["order", { SEEDS: 200 }],
+  ["pushing", { SEEDS: 10_000 }],
+  ["changes", {}],
 ];
 
 /**

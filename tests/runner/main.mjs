@@ -1,5 +1,5 @@
-// Runs the tests: `main.mjs quick` for `make test`, `main.mjs slow [GROUP]` for `make test-slow`, and `main.mjs long` for
-// `make test-long`.
+// Runs the tests: `main.mjs quick` for `make test`, `main.mjs slow [GROUP]` for `make test-slow`, `main.mjs long` for
+// `make test-long`, and `main.mjs planted` for `make test-planted`.
 //
 // Tests that have deadlines run in the foreground, one on each core. They often wait, so compilers, linters and tests
 // without deadlines use the rest of the processor time, with the lowest priority.
@@ -28,12 +28,12 @@ const BACKGROUND = { width: availableParallelism(), isNice: true };
 /** For jobs of cargo, which uses all cores by itself, and would only wait for the lock on its directory. */
 const BACKGROUND_IN_TURN = { width: 1, isNice: true };
 
-const RUNS = { quick: runQuick, slow: runSlow, long: runLong };
+const RUNS = { quick: runQuick, slow: runSlow, long: runLong, planted: runPlanted };
 
 const [run, groupName, ...rest] = process.argv.slice(2);
 const groups = Object.entries(GROUPS).flatMap(([name, group]) => (name === (groupName ?? name) ? [group] : []));
-if ((run !== "quick" && run !== "slow" && run !== "long") || groups.length === 0 || rest.length > 0) {
-  console.error(`run \`make test\`, \`make test-long\`, \`make test-slow\`, or \`make test-slow GROUP=NAME\` with one of: ${Object.keys(GROUPS).join(", ")}`);
+if ((run !== "quick" && run !== "slow" && run !== "long" && run !== "planted") || groups.length === 0 || rest.length > 0) {
+  console.error(`run \`make test\`, \`make test-long\`, \`make test-planted\`, \`make test-slow\`, or \`make test-slow GROUP=NAME\` with one of: ${Object.keys(GROUPS).join(", ")}`);
   process.exit(2);
 }
 if (!setUp(["curl", ...(run === "quick" ? ["ps"] : listed("tools"))])) process.exit(1);
@@ -55,10 +55,11 @@ if (browser === "skipped") console.log(NO_BROWSER_ADVICE);
 
 async function runQuick() {
   /** @type {Plan["rust"]} */
-  const rust = (program, isInLane) => [
-    ...program.jobs((test) => isInLane(test) && !isListed(test)),
-    ...program.jobs((test) => isInLane(test) && shortenedTests(program).includes(test), SHORT_SEARCHES),
-  ];
+  const rust = (programs, isInLane) =>
+    programs.flatMap((program) => [
+      ...program.jobs((test) => isInLane(test) && !isListed(test)),
+      ...program.jobs((test) => isInLane(test) && shortenedTests(program).includes(test), SHORT_SEARCHES),
+    ]);
   const isQuick = (/** @type {string} */ name) => !listed("programs").includes(name);
 
   // The core's tests need neither wasmtime nor the server, so they run while those are compiled.
@@ -67,7 +68,7 @@ async function runQuick() {
   const core = [];
   const builds = [TestProgram.build(coreNames.map((name) => `--test=${name}`), core), buildExamples("core")];
   if (!(await report.stage("Building the core's tests", builds, ALONE))) return;
-  const coreJobs = core.flatMap((program) => rust(program, () => true));
+  const coreJobs = rust(core, () => true);
   const [, hasProgram] = await Promise.all([report.stage("The core's tests", coreJobs, FOREGROUND), buildProgram(BACKGROUND_IN_TURN)]);
   if (!hasProgram) return;
 
@@ -87,7 +88,7 @@ async function runSlow() {
   const programs = [...listed("programs"), ...groups.flatMap((it) => Object.keys({ ...it.tests, ...it.shortened }))];
   await runBoth({
     programs: (name) => programs.includes(name),
-    rust: (program, isInLane) => program.jobs((test) => isInLane(test) && isListed(test)),
+    rust: (built, isInLane) => built.flatMap((program) => program.jobs((test) => isInLane(test) && isListed(test))),
     node: [...listed("firefox").map((name) => nodeJob(name, { BROWSER: "firefox" })), ...listed("files").map((name) => nodeJob(name))],
     checks: [...listed("checks").map(make), ...listed("afterChecks").map((name) => nodeJob(name))],
     last: [...listed("protocol").map((name) => nodeJob(name)), ...listed("alone").map(make)],
@@ -98,20 +99,36 @@ async function runLong() {
   if (!(await buildProgram(FOREGROUND))) return;
   await runBoth({
     programs: () => true,
-    rust: (program, isInLane) =>
-      LONG_RUST.flatMap(([pattern, lengths]) => program.jobs((test) => isInLane(test) && pattern.test(test), variablesOf(lengths))),
+    rust: (built, isInLane) =>
+      LONG_RUST.flatMap(([pattern, lengths]) =>
+        built.flatMap((program) => program.jobs((test) => isInLane(test) && pattern.test(test), variablesOf(lengths))),
+      ),
     required: LONG_RUST.map(([pattern]) => pattern),
-    node: [...LONG_NODE.map(([name, lengths]) => nodeJob(name, variablesOf(lengths))), nodeJob("package", { BROWSER: "firefox", ...variablesOf({ KILL_ROUNDS: 100 }) })],
+    node: [
+      nodeJob("package", { BROWSER: "firefox", ...variablesOf({ KILL_ROUNDS: 100 }) }),
+      ...LONG_NODE.map(([name, lengths]) => nodeJob(name, variablesOf(lengths))),
+    ],
     checks: [commandJob(["make", "--no-print-directory", "shuttle"], variablesOf({ SHUTTLE_ROUNDS: 50 }))],
+    last: [...["streams", "streams_stored", "balanced"].map((name) => nodeJob(name)), make("openapi")],
+  });
+}
+
+async function runPlanted() {
+  if (!(await buildProgram(FOREGROUND))) return;
+  await runBoth({
+    programs: () => false,
+    rust: () => [],
+    node: [nodeJob("search", variablesOf({ PLANTED: 100 }))],
     // `.ci/planted` changes source files for a while, so nothing else may be compiled beside it.
-    last: [...["streams", "streams_stored", "balanced"].map((name) => nodeJob(name)), make("openapi"), commandJob([".ci/planted"])],
+    checks: [commandJob([".ci/planted"])],
+    last: [],
   });
 }
 
 /**
  * @typedef {object} Plan
  * @property {(name: string) => boolean} programs chooses the Rust test programs to build
- * @property {(program: TestProgram, isInLane: (test: string) => boolean) => Job[]} rust chooses among a program's tests
+ * @property {(programs: TestProgram[], isInLane: (test: string) => boolean) => Job[]} rust chooses among the programs' tests
  *   for the foreground or the background
  * @property {RegExp[]} [required] patterns that must each match a Rust test, so that a renamed one is not left out silently
  * @property {Job[]} node
@@ -129,8 +146,7 @@ async function runBoth({ programs: isBuilt, rust, required = [], node, checks, l
   // The compressed sizes depend on the version of zlib, so only `make test-slow` checks them.
   const packageJob = commandJob([process.execPath, "www/build.js", ...(run === "quick" ? ["--any-size"] : [])]);
   const hasPackage = report.stage("Building the npm package", [packageJob], FOREGROUND);
-  const rustJobs = (/** @type {boolean} */ hasDeadlines) =>
-    programs.flatMap((program) => rust(program, (test) => WITHOUT_DEADLINES.test(test) !== hasDeadlines));
+  const rustJobs = (/** @type {boolean} */ hasDeadlines) => rust(programs, (test) => WITHOUT_DEADLINES.test(test) !== hasDeadlines);
 
   const background = async () => {
     if (!(await hasBuilt) || !(await hasPackage)) return;

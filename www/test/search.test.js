@@ -15,7 +15,7 @@ import { FIRST_SEED } from "./seeds.js";
 
 const SEEDS = Number(process.env["PROGLOG_SEEDS"] ?? 5);
 const POSTGRES_SEEDS = Number(process.env["PROGLOG_POSTGRES_SEEDS"] ?? 3);
-/** How many of `BUGS` to plant. `make test-long` plants all of them. */
+/** How many of `BUGS` to plant. `make test-planted` plants all of them. */
 const PLANTED = Number(process.env["PROGLOG_PLANTED"] ?? 2);
 /** With these seeds, the hub of a released package takes turns with the current one. */
 const EARLIER_SEEDS = Number(process.env["PROGLOG_EARLIER_SEEDS"] ?? 0);
