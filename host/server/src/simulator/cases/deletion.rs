@@ -11,6 +11,7 @@ use crate::{
         plan::Plan,
         removed::KEPT_MS,
         request::Change,
+        server::DIRECTORY,
         simulation::Simulation,
         volume::DiskFault,
     },
@@ -376,4 +377,21 @@ fn a_retry_finishes_an_erasure_that_was_killed() {
         }
         page["streams"][0].is_null() && status == 204
     });
+}
+
+#[test]
+fn a_damaged_stream_is_not_reported_as_deleted_after_the_directory_has_moved() {
+    let mut simulation = Simulation::scripted(|_| ());
+    simulation.create_old();
+    simulation.end_process();
+    let config = directory(A).join(CONFIG_FILE);
+    simulation.disk.write(&config, b"damaged").unwrap();
+    simulation.start().unwrap();
+    assert_eq!(simulation.call("GET", "").0, 500);
+
+    let disk = &simulation.disk;
+    disk.rename(DIRECTORY.as_ref(), "/moved".as_ref()).unwrap();
+    let (status, body) = simulation.call("DELETE", "");
+    assert_eq!(status, 500, "{body}");
+    assert!(body.contains("was moved"), "{body}");
 }

@@ -91,6 +91,8 @@ impl StreamRemover {
 
     /// Deletes a stream that is damaged or lost.
     pub(super) fn delete_unreadable(&self, name: &str) -> Outcome<()> {
+        // If the server's directory was moved, the stream's directory would seem to be gone already.
+        self.settings.home.backend.check_in_charge()?;
         let home = home_of(&self.settings.home, name)?;
         // A damaged stream's life numbers are unknown, so use a new one as an upper bound.
         let life = self.settings.clock.next_life(Life(0));
