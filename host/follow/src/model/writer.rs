@@ -97,10 +97,9 @@ pub(super) struct Writer {
     destroyed: HashSet<usize>,
     /// The index of the current part's first line.
     first: usize,
-    /// Whether the current file is from before a rollback. The follower recognizes such a file only by its content.
+    /// Whether the current file is from before a rollback. Until the follower reads it, only its content identifies it.
     is_resumed: bool,
-    /// The index of the first line since a resumed file was emptied. After a rotation these lines may be missing,
-    /// because the follower skips the file if it has not read it.
+    /// The index of the first line since a resumed file was emptied. If that file is rotated unread, it is skipped.
     emptied_at: Option<usize>,
     pub(super) was_destroyed: bool,
     /// All lines that the log has ever had.
@@ -301,7 +300,7 @@ impl Writer {
                 .unwrap();
         }
         tick();
-        if let Some(first) = self.emptied_at.take() {
+        if let Some(first) = self.emptied_at.take().filter(|&it| !self.is_appended(it)) {
             self.destroyed.extend(first..self.written.len());
         }
         self.is_resumed = false;
@@ -314,6 +313,10 @@ impl Writer {
             self.compress(&self.directory.join(&self.parts[at]));
         }
         tick();
+    }
+
+    fn is_appended(&self, line: usize) -> bool {
+        self.appended.contains(&self.written[line])
     }
 
     fn compress(&self, path: &Path) {
@@ -360,7 +363,7 @@ impl Writer {
         self.finish();
         self.destroyed.extend(self.first..self.written.len());
         self.was_destroyed = true;
-        self.is_resumed &= !deletes;
+        self.is_resumed &= !deletes && !self.is_appended(self.first);
         self.emptied_at = self.is_resumed.then_some(self.written.len());
         if deletes {
             fs::remove_file(fs::canonicalize(self.path()).unwrap()).unwrap();
