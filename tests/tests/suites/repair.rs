@@ -14,6 +14,9 @@ use proglog_tests::{
     subject::Files,
 };
 
+/// How many bytes a killed append may have written after the end that its frame appears to have.
+const NUMBERS_BYTES_MAX: usize = 128;
+
 /// The possible outcomes for a frame. `UncheckedValue` and later variants are known limits of the rules in `FORMAT.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Of {
@@ -251,14 +254,20 @@ impl Round<'_> {
         let from = usize::try_from(kept.position).unwrap();
         let bytes = &self.before[&format!("{}.store", frames[n].base)];
         // The repair reads the first damaged bytes as a frame length, which may reach into this frame. So may the length
-        // after it, because a kill can leave two unfinished frames.
+        // after it if only zeros follow, because a kill can leave two unfinished frames.
         let claimed_end = |start: usize| {
             let length = u64::from_be_bytes(*bytes.get(start..)?.first_chunk()?);
             (length <= 1 << 30).then(|| start + 8 + usize::try_from(length).unwrap())
         };
+        let is_last = |end: usize| {
+            let rest = bytes.get(end..);
+            rest.is_some_and(|it| it.iter().skip(NUMBERS_BYTES_MAX).all(|&byte| byte == 0))
+        };
         let claims = claimed_end(from).is_some_and(|end| {
             let is_unfinished = || end < position && bytes[end - 1] == 0;
-            end > position || (is_unfinished() && claimed_end(end).is_some_and(|it| it > position))
+            end > position
+                || (is_unfinished()
+                    && claimed_end(end).is_some_and(|it| it > position && is_last(it)))
         });
         let beside = |other: Option<&Frame>| {
             other.is_some_and(|f| f.base == frames[n].base && self.position_of(f).is_some())
