@@ -219,7 +219,7 @@ impl<'a> World<'a> {
                     .into_iter()
                     .any(is_noted);
             let may_repeat = is_lost || self.may_repeat && is_noted("appended again");
-            writer.check(may_repeat, is_lost);
+            writer.check(may_repeat, is_lost, is_noted("its lines are missing"));
         }
     }
 }

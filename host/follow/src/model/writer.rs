@@ -95,6 +95,8 @@ pub(super) struct Writer {
     written: Vec<String>,
     /// The indexes in `written` of the lines whose part was deleted before it was rotated.
     destroyed: HashSet<usize>,
+    /// The indexes of the lines whose part the follower cannot recognize. It may skip them if it warns.
+    unrecognized: HashSet<usize>,
     /// The index of the current part's first line.
     first: usize,
     /// Whether the current file is from before a rollback. Until the follower reads it, only its content identifies it.
@@ -130,6 +132,7 @@ impl Writer {
             rest: String::new(),
             written: Vec::new(),
             destroyed: HashSet::new(),
+            unrecognized: HashSet::new(),
             first: 0,
             is_resumed: false,
             emptied_at: None,
@@ -301,7 +304,7 @@ impl Writer {
         }
         tick();
         if let Some(first) = self.emptied_at.take().filter(|&it| !self.is_appended(it)) {
-            self.destroyed.extend(first..self.written.len());
+            self.unrecognized.extend(first..self.written.len());
         }
         self.is_resumed = false;
         self.begin_part();
@@ -408,11 +411,13 @@ impl Writer {
     }
 
     /// Compares the appended lines with the written ones.
-    pub(super) fn check(&self, may_repeat: bool, is_loss_noted: bool) {
+    pub(super) fn check(&self, may_repeat: bool, is_loss_noted: bool, is_skip_noted: bool) {
         // Lines can repeat, so track every possible alignment of `appended` with `written`. Each is a pair of indexes
         // into `written`: the next expected line, and the first line not yet seen.
         let mut readings = BTreeSet::from([(0, 0)]);
-        let is_destroyed = |at: usize| self.destroyed.contains(&at);
+        let is_destroyed = |at: usize| {
+            self.destroyed.contains(&at) || is_skip_noted && self.unrecognized.contains(&at)
+        };
         // Only destroyed lines may be missing. If the follower had begun to read their part, a note is required too.
         let may_skip = |from: usize, to: usize| {
             (from..to).all(is_destroyed)
