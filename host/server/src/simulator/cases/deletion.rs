@@ -82,6 +82,19 @@ fn a_second_deletion_waits_until_the_catalog_knows_the_forks() {
 }
 
 #[test]
+fn a_deleted_fork_does_not_keep_its_sources_name_in_use_when_a_request_forks_it() {
+    let mut simulation = Simulation::scripted(|plan| plan.seems_large = true);
+    simulation.fill(A, 1);
+    simulation.fork(A, B);
+    simulation.restart_without_unsynced();
+    simulation.perform(A, Change::Delete);
+    simulation.perform(B, Change::Delete);
+    assert!(simulation.server().has_in_memory("b"));
+    let creation = simulation.creation(Some(B));
+    assert_eq!(simulation.attempt(A, creation).status, 404);
+}
+
+#[test]
 fn the_model_lets_a_reader_meet_a_removal_just_before_a_deletion() {
     let mut simulation = Simulation::scripted(Plan::use_tiny_segments);
     simulation.fill(A, 3);

@@ -17,7 +17,7 @@ use crate::{
     storage::directory::Entry,
     streams::{
         Create, Stream,
-        create::{Created, Draft, bounds_if_like, first_request},
+        create::{Created, Draft, ForkFrom, bounds_if_like, first_request},
         stream::Origin,
     },
 };
@@ -128,7 +128,7 @@ impl Standalone {
 
     pub(crate) fn create_with_files(&self, name: &str, create: Create) -> Outcome<Created> {
         let home = self.lookup.home_for(name)?;
-        let (stream, is_new) = match self.existing(name, &home)? {
+        let (stream, is_new) = match self.existing(name, &home, create.fork.as_ref())? {
             Some(stream) => bounds_if_like(&stream, &create).map(|_| (stream, false))?,
             None => {
                 let stream = self.build(name, home, create)?;
@@ -149,7 +149,12 @@ impl Standalone {
 
     /// Returns the stream with this name. An expired or deleted stream is removed instead, and the result is `None`.
     /// Fails if such a stream still has forks.
-    fn existing(&self, name: &str, home: &Home) -> Outcome<Option<Arc<Stream>>> {
+    fn existing(
+        &self,
+        name: &str,
+        home: &Home,
+        fork: Option<&ForkFrom>,
+    ) -> Outcome<Option<Arc<Stream>>> {
         let failed = self.registry.named().building(name);
         if let Some(id) = failed {
             // Finish an earlier creation, which has failed before the stream's name became durable.
@@ -163,6 +168,14 @@ impl Standalone {
         };
         if !self.lookup.is_ending(&stream) {
             return Ok(Some(stream));
+        }
+        // The request has claimed its source, so nothing else can remove it. It may be this stream's last fork.
+        if let Some(source) = fork.and_then(|it| self.lookup.find(&it.name))
+            && self.lookup.is_ending(&source)
+            && (source.lineage(|name| self.lookup.find(name)).skip(1))
+                .any(|it| it.config.id == stream.config.id)
+        {
+            self.lifecycle.remove(&source)?;
         }
         self.lifecycle.remove(&stream)?;
         match self.registry.named().contains_key(name) {
