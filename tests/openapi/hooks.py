@@ -47,13 +47,21 @@ def before_load_schema(context: schemathesis.HookContext, raw_schema: dict) -> N
             operation["parameters"] = [it for it in parameters if it["name"] not in hidden]
 
 
+def has_whole_float(value: object) -> bool:
+    """Whether a JSON value has a number such as 1.0, at any depth."""
+    if isinstance(value, dict):
+        return any(map(has_whole_float, value.values()))
+    if isinstance(value, list):
+        return any(map(has_whole_float, value))
+    return isinstance(value, float) and value.is_integer()
+
+
 @schemathesis.hook
 def filter_case(context: schemathesis.HookContext, case: schemathesis.Case) -> bool:
     """Drops what the server refuses, and no schema can forbid: an integer written as 1.0, or a stream listed twice."""
-    body = case.body if isinstance(case.body, dict) else {}
-    if any(isinstance(it, float) and it.is_integer() for it in body.values()):
+    if has_whole_float(case.body):
         return False
-    items = body.get("list")
+    items = case.body.get("list") if isinstance(case.body, dict) else None
     names = [repr(it.get("stream")) for it in items if isinstance(it, dict)] if isinstance(items, list) else []
     return len(set(names)) == len(names)
 
