@@ -19,7 +19,7 @@ export const LONG_RUST = [
   [/^failing_disk::/, { FAILING_DISK_ROUNDS: 25 }],
   [/^log::/, { REST_ROUNDS: 8000 }],
   [/^races::/, { RACES_SECONDS: 5 }],
-  [/^(subscribe|opfs)::/, {}],
+  [/^opfs::/, {}],
   [/^proglog::/, { AWAITED_ROUNDS: 3000 }],
   [/^proglog_sandbox::tests::concurrent::/, {}],
   [/^proglog_follow::model::/, { FOLLOW_MODEL_ROUNDS: 1000 }],

@@ -53,6 +53,7 @@ mod snapshots;
 mod stale;
 mod standalone;
 mod structure;
+mod subscribe;
 mod time_search;
 mod unconfirmed;
 mod unwritten;
