@@ -61,10 +61,13 @@ check: clippy types ## before a commit: format, Clippy, types, ESLint and unit t
 one: setup-rust ## run tests soon after a change, with a quickly built module: make one TEST=cli NAME=a_moved
 	@cargo test --workspace --features external-tests --config .cargo/check.toml $(if $(TEST),--test '$(TEST)',--lib --bins) '$(or $(NAME),$(error give a part of the name of a test as NAME=))'
 
-test: setup-rust setup-node ## install missing tools, then test every part, the core first (SEED=)
-	@exec node tests/runner/main.mjs quick
+# The runner installs the other tools while cargo compiles.
+test: setup-rust ## install missing tools, and test every part, the core first (SEED=; ALL=1 builds the optional features too)
+	@.ci/setup node
+	@exec node tests/runner/main.mjs quick $(if $(ALL),--all)
 
-test-slow: setup-rust setup-node ## all that `make test` leaves out: linters, long searches, clusters, disks, Firefox, WebKit, packaging, counts (GROUP=, SEED=)
+test-slow: setup-rust ## all that `make test` leaves out: optional features, linters, long searches, disks, Firefox, WebKit, packaging, counts (GROUP=, SEED=)
+	@.ci/setup node
 	@exec node tests/runner/main.mjs slow $(GROUP)
 
 test-long: export PROGLOG_TEST_SECONDS_MAX ?= 1200

@@ -6,6 +6,7 @@
  * @property {string[]} [programs] whole programs of Rust tests
  * @property {Record<string, RegExp>} [tests] some tests of other programs
  * @property {Record<string, RegExp>} [shortened] like `tests`, but `make test` runs them too, with `SHORT_SEARCHES`
+ * @property {string[]} [doctests] directories whose doctests it runs
  * @property {string[]} [files] files of `www/test`
  * @property {string[]} [firefox] files of `www/test` that run in Firefox, too
  * @property {string[]} [checks] targets of make
@@ -27,19 +28,24 @@ export const GROUPS = {
     files: ["offline", "chat", "proxies", "checks", "users", "providers"],
   },
   packaging: { tools: ["chromium", "ps", "python", "strace", "zip"], files: ["pack", "dist"], checks: ["host-examples"], afterChecks: ["hosts"] },
-  clusters: { tools: ["nats", "postgres", "proxies", "openssl"], programs: ["cluster"], protocol: ["streams_stored"] },
+  clusters: {
+    tools: ["nats", "postgres", "proxies", "openssl"],
+    programs: ["cluster", "proglog_nats", "proglog_postgres"],
+    doctests: ["host/nats/", "host/postgres/"],
+    protocol: ["streams_stored"],
+  },
   disks: { tools: ["faketime", "xfs"], programs: ["failing_disk", "full_disk", "mounts", "outages"] },
   searches: {
     tools: ["postgres"],
-    programs: ["processes", "suites"],
+    programs: ["processes"],
     tests: {
+      suites: /^(?!book::|exports::)/,
       crash: /^(workloads_of_three_steps|other_seeded_workloads|the_search_finds)/,
-      proglog_server: /^simulator::joined::planted_bugs_are_caught$/,
+      proglog_server: /^simulator::/,
     },
     shortened: {
       crash: /^(short_|seeded_|)workloads_survive_every_stop/,
       log: /^gap_frames::every_flipped_bit_is_seen$/,
-      proglog_server: /^simulator::(the_server_follows|joined::(joined_servers_follow|a_follower_of_changes_ends)|checks::a_refused_record|copies::an_interrupted_restore)/,
       subjects: /^garbage::/,
     },
     files: ["search"],
@@ -50,7 +56,9 @@ export const GROUPS = {
     tests: {
       cli: /\bnative::|::(abandoned_searches|a_tail_follows_through_silence|every_tar_unpacks|groff_has_no_warning|memory_does_not_grow_with_the_log$)/,
       http: /\bnative::/,
+      proglog_server: /^(?!simulator::)/,
     },
+    doctests: ["host/server/"],
   },
   checks: {
     tools: ["ruff", "schemathesis", "generators", "site"],
@@ -62,7 +70,7 @@ export const GROUPS = {
 };
 
 /** The settings with which `make test` runs the tests that are listed as `shortened`. */
-export const SHORT_SEARCHES = { PROGLOG_SIMULATOR_STEPS: "10000", PROGLOG_GARBAGE_ROUNDS: "20", PROGLOG_SEARCH_STRIDE: "7" };
+export const SHORT_SEARCHES = { PROGLOG_GARBAGE_ROUNDS: "20", PROGLOG_SEARCH_STRIDE: "7" };
 
 /** The files of `www/test` that are for Firefox, `make test-long` or `make test-platforms` alone. */
 export const OTHER_FILES = ["private", "balanced", "platform"];

@@ -7,8 +7,6 @@ import { Watchdog } from "./watchdog.mjs";
 
 /** @import { Job, Test } from "./report.mjs" */
 
-/** The options of all builds. With the same features each time, cargo compiles each crate once. */
-export const CARGO = ["--workspace", "--features", "external-tests"];
 /** A compiler or a linter may be silent for this many times as long as a test may take. */
 const SILENCE_FACTOR = 3;
 /** A long build reports its progress after this many crates. */
@@ -41,8 +39,12 @@ export class TestProgram {
   /** @type {string[]} */
   tests = [];
 
-  /** @param {{ executable: string, manifest_path: string, target: { name: string, kind: string[] } }} artifact */
-  constructor({ executable, manifest_path, target: { name, kind } }) {
+  /**
+   * @param {{ executable: string, manifest_path: string, target: { name: string, kind: string[] } }} artifact
+   * @param {string[]} [selection] the options with which cargo has selected the packages and their features
+   */
+  constructor({ executable, manifest_path, target: { name, kind } }, selection = []) {
+    this.selection = selection;
     this.executable = executable;
     this.directory = dirname(manifest_path);
     this.name = name;
@@ -53,18 +55,19 @@ export class TestProgram {
   /**
    * Returns a job that builds these targets, and adds their test programs to `programs`.
    *
-   * @param {string[]} targets cargo's options
+   * @param {string[]} selection cargo's options for the packages and their features
+   * @param {string[]} targets cargo's options for the targets
    * @param {TestProgram[]} programs
    * @returns {Job}
    */
-  static build(targets, programs) {
-    const command = ["cargo", "test", ...CARGO, "--no-run", ...targets];
+  static build(selection, targets, programs) {
+    const command = ["cargo", "test", ...selection, "--no-run", ...targets];
     return async (isNice) => {
       /** @type {string[]} */
       const output = [];
       let failure = await execute([...command, "--quiet", "--message-format=json-render-diagnostics"], { isNice }, (line) => {
         const message = line.startsWith('{"reason"') ? JSON.parse(line) : void output.push(line);
-        if (message?.executable && message.profile.test) programs.push(new TestProgram(message));
+        if (message?.executable && message.profile.test) programs.push(new TestProgram(message, selection));
       });
       for (const program of programs) {
         failure ??= await execute([program.executable, "--list", "--format=terse"], { cwd: program.directory, watchdog: new Watchdog() }, (line) => {
@@ -114,7 +117,7 @@ export class TestProgram {
         for (const name of left) tests.push({ name, outcome: "skipped", ms: 0, reason: "an earlier test has ended the program" });
       }
       const command = (/** @type {string=} */ test) =>
-        shown(["cargo", "test", ...CARGO, this.option, ...(test ? ["--", "--exact", test] : [])], env);
+        shown(["cargo", "test", ...this.selection, this.option, ...(test ? ["--", "--exact", test] : [])], env);
       return { name, tests, output, failure, command };
     });
   }

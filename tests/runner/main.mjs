@@ -1,8 +1,8 @@
-// Runs the tests: `main.mjs quick` for `make test`, `main.mjs slow [GROUP]` for `make test-slow`, `main.mjs long` for
-// `make test-long`, and `main.mjs planted` for `make test-planted`.
+// Runs the tests: `main.mjs quick [--all]` for `make test`, `main.mjs slow [GROUP]` for `make test-slow`, `main.mjs long`
+// for `make test-long`, and `main.mjs planted` for `make test-planted`.
 //
-// Tests that have deadlines run in the foreground, one on each core. They often wait, so compilers, linters and tests
-// without deadlines use the rest of the processor time, with the lowest priority.
+// Tests that have deadlines run in the foreground, about one on each core. They often wait, so compilers, linters and tests
+// without deadlines use the rest of the CPU time, with the lowest priority.
 
 import { execFileSync } from "node:child_process";
 import { readdirSync } from "node:fs";
@@ -10,7 +10,7 @@ import { availableParallelism } from "node:os";
 import { join } from "node:path";
 
 import { GROUPS, OTHER_FILES, SHORT_SEARCHES, hasTest, shortenedTests } from "./groups.mjs";
-import { CARGO, TestProgram, commandJob, nodeJob } from "./jobs.mjs";
+import { TestProgram, commandJob, nodeJob } from "./jobs.mjs";
 import { LONG_NODE, LONG_RUST, variablesOf } from "./long.mjs";
 import { ROOT } from "./process.mjs";
 import { Report } from "./report.mjs";
@@ -23,6 +23,8 @@ import { NO_BROWSER_ADVICE, setUp, setUpBrowser } from "./tools.mjs";
 const WITHOUT_DEADLINES = /^(crash|fuzz|public_api)::|^proglog_server::simulator::/;
 
 const FOREGROUND = { width: availableParallelism(), isNice: false };
+/** For `make test`, whose tests wait half of the time, and leave little work for the background. */
+const FOREGROUND_WIDE = { width: availableParallelism() + 1, isNice: false };
 const ALONE = { width: 1, isNice: false };
 const BACKGROUND = { width: availableParallelism(), isNice: true };
 /** For jobs of cargo, which uses all cores by itself, and would only wait for the lock on its directory. */
@@ -30,16 +32,19 @@ const BACKGROUND_IN_TURN = { width: 1, isNice: true };
 
 const RUNS = { quick: runQuick, slow: runSlow, long: runLong, planted: runPlanted };
 
-const [run, groupName, ...rest] = process.argv.slice(2);
+const [run, groupName, ...rest] = process.argv.slice(2).filter((it) => it !== "--all");
 const groups = Object.entries(GROUPS).flatMap(([name, group]) => (name === (groupName ?? name) ? [group] : []));
 if ((run !== "quick" && run !== "slow" && run !== "long" && run !== "planted") || groups.length === 0 || rest.length > 0) {
   console.error(`run \`make test\`, \`make test-long\`, \`make test-planted\`, \`make test-slow\`, or \`make test-slow GROUP=NAME\` with one of: ${Object.keys(GROUPS).join(", ")}`);
   process.exit(2);
 }
-if (!setUp(["curl", ...(run === "quick" ? ["ps"] : listed("tools"))])) process.exit(1);
-const browser = run === "quick" ? setUpBrowser() : "ready";
-if (browser === "failed") process.exit(1);
-process.env["PROGLOG_TEST_NO_BROWSER"] = browser === "skipped" ? "no browser was found" : "";
+
+/** The options of all builds. With the same packages and features each time, cargo compiles each crate once. */
+const CARGO =
+  run === "quick" && !process.argv.includes("--all") ? ["--features", "proglog-host/external-tests"] : ["--workspace", "--features", "external-tests"];
+
+// Missing tools are installed while cargo compiles.
+const toolsInstalled = installTools();
 console.log(`==> The random tests begin with the seed ${process.env["PROGLOG_SEED"] ?? 0}`);
 
 /** @type {{ target_directory: string, workspace_root: string, packages: { targets: Target[] }[] }} */
@@ -49,9 +54,17 @@ process.env["PROGLOG_BIN"] = join(built, "proglog");
 process.env["PROGLOG_MODULES_BIN"] = join(built, "examples/npm");
 
 const report = new Report();
-await RUNS[run]();
+await Promise.all([RUNS[run](), toolsInstalled]);
 process.exitCode = report.end() ? 0 : 1;
-if (browser === "skipped") console.log(NO_BROWSER_ADVICE);
+if (process.env["PROGLOG_TEST_NO_BROWSER"]) console.log(NO_BROWSER_ADVICE);
+
+/** Ends the run at once if a tool cannot be installed. `.ci/setup` has then said what to do. */
+async function installTools() {
+  if (!(await setUp(["npm", "curl", ...(run === "quick" ? ["ps"] : listed("tools"))]))) process.exit(1);
+  const browser = run === "quick" ? await setUpBrowser() : "ready";
+  if (browser === "failed") process.exit(1);
+  process.env["PROGLOG_TEST_NO_BROWSER"] = browser === "skipped" ? "no browser was found" : "";
+}
 
 async function runQuick() {
   /** @type {Plan["rust"]} */
@@ -66,7 +79,7 @@ async function runQuick() {
   const coreNames = targetNames("test", "core").filter(isQuick);
   /** @type {TestProgram[]} */
   const core = [];
-  const builds = [TestProgram.build(coreNames.map((name) => `--test=${name}`), core), buildExamples("core")];
+  const builds = [TestProgram.build(CARGO, coreNames.map((name) => `--test=${name}`), core), buildExamples("core")];
   if (!(await report.stage("Building the core's tests", builds, ALONE))) return;
   const coreJobs = rust(core, () => true);
   const [, hasProgram] = await Promise.all([report.stage("The core's tests", coreJobs, FOREGROUND), buildProgram(BACKGROUND_IN_TURN)]);
@@ -78,7 +91,7 @@ async function runQuick() {
     programs: (name) => isQuick(name) && !coreNames.includes(name),
     rust,
     node: names.filter((name) => !others.includes(name)).map((name) => nodeJob(name)),
-    checks: [commandJob(["cargo", "test", ...CARGO, "--no-fail-fast", "--doc"])],
+    checks: doctestJobs(listed("doctests").map((directory) => `--skip=${directory}`)),
     last: [nodeJob("streams")],
   });
 }
@@ -90,7 +103,7 @@ async function runSlow() {
     programs: (name) => programs.includes(name),
     rust: (built, isInLane) => built.flatMap((program) => program.jobs((test) => isInLane(test) && isListed(test))),
     node: [...listed("firefox").map((name) => nodeJob(name, { BROWSER: "firefox" })), ...listed("files").map((name) => nodeJob(name))],
-    checks: [...listed("checks").map(make), ...listed("afterChecks").map((name) => nodeJob(name))],
+    checks: [...doctestJobs(listed("doctests")), ...listed("checks").map(make), ...listed("afterChecks").map((name) => nodeJob(name))],
     last: [...listed("protocol").map((name) => nodeJob(name)), ...listed("alone").map(make)],
   });
 }
@@ -141,23 +154,28 @@ async function runBoth({ programs: isBuilt, rust, required = [], node, checks, l
   const tests = targetNames("test").filter(isBuilt).map((name) => `--test=${name}`);
   /** @type {TestProgram[]} */
   const programs = [];
-  const builds = [TestProgram.build(["--lib", "--bins", "--example=fuzz", ...tests], programs), buildExamples("core", "host")];
+  const builds = [TestProgram.build(CARGO, ["--lib", "--bins", "--example=fuzz", ...tests], programs), buildExamples("core", "host")];
   const hasBuilt = report.stage("Building the Rust tests", tests.length > 0 ? builds : [], BACKGROUND_IN_TURN);
   // The compressed sizes depend on the version of zlib, so only `make test-slow` checks them.
   const packageJob = commandJob([process.execPath, "www/build.js", ...(run === "quick" ? ["--any-size"] : [])]);
-  const hasPackage = report.stage("Building the npm package", [packageJob], FOREGROUND);
+  const hasPackage = toolsInstalled.then(() => report.stage("Building the npm package", [packageJob], FOREGROUND));
   const rustJobs = (/** @type {boolean} */ hasDeadlines) => rust(programs, (test) => WITHOUT_DEADLINES.test(test) !== hasDeadlines);
 
   const background = async () => {
-    if (!(await hasBuilt) || !(await hasPackage)) return;
+    if (!(await hasBuilt)) return;
     const paths = programs.flatMap(({ name, tests }) => tests.map((test) => `${name}::${test}`));
     const stale = required.find((pattern) => !paths.some((path) => pattern.test(path)));
     if (stale) throw new Error(`no test matches ${stale}; correct tests/runner/long.mjs`);
-    await Promise.all([report.stage("Rust tests without deadlines", rustJobs(false), BACKGROUND), report.stage("Other checks", checks, BACKGROUND_IN_TURN)]);
+    await Promise.all([
+      // These need no tool, so they do not wait for the installation.
+      report.stage("Rust tests without deadlines", rustJobs(false), BACKGROUND),
+      hasPackage.then((isReady) => isReady && report.stage("Other checks", checks, BACKGROUND_IN_TURN)),
+    ]);
   };
   const foreground = async () => {
-    if (await hasPackage) await report.stage("Tests in Node.js and in browsers", node, FOREGROUND);
-    if (await hasBuilt) await report.stage("Rust tests", rustJobs(true), FOREGROUND);
+    const lane = run === "quick" ? FOREGROUND_WIDE : FOREGROUND;
+    if (await hasPackage) await report.stage("Tests in Node.js and in browsers", node, lane);
+    if (await hasBuilt) await report.stage("Rust tests", rustJobs(true), lane);
   };
   await Promise.all([foreground(), background()]);
   // The protocol's suite has deadlines of half a second, which a disk misses while it writes what was compiled.
@@ -176,6 +194,11 @@ function buildProgram(lane) {
 function buildExamples(...directories) {
   const names = directories.flatMap((it) => targetNames("example", `${it}/examples`));
   return commandJob(["cargo", "build", ...CARGO, ...names.map((name) => `--example=${name}`)]);
+}
+
+/** Returns the job that runs the doctests, or no job without a filter. @param {string[]} filters libtest's arguments */
+function doctestJobs(filters) {
+  return filters.length > 0 ? [commandJob(["cargo", "test", ...CARGO, "--no-fail-fast", "--doc", "--", ...filters])] : [];
 }
 
 /**

@@ -14,6 +14,10 @@ export const ROOT = fileURLToPath(new URL("../..", import.meta.url));
 /** How long to wait for the rest of a program's output. A process that it has left behind may keep the pipes open. */
 const OUTPUT_MS_MAX = 2000;
 
+/** The programs that are running. If the run ends early, they must not outlive it. @type {Set<import("node:child_process").ChildProcess>} */
+const running = new Set();
+process.on("exit", () => running.forEach(killWithDescendants));
+
 /**
  * @typedef {object} How
  * @property {string} [cwd] by default the repository's root
@@ -33,6 +37,7 @@ const OUTPUT_MS_MAX = 2000;
 export async function execute(command, { cwd = ROOT, env, isNice = false, watchdog }, onLine) {
   const [program = "", ...args] = isNice ? ["nice", "-n", "19", ...command] : command;
   const child = spawn(program, args, { cwd, env: { ...process.env, ...env }, stdio: ["ignore", "pipe", "pipe"] });
+  running.add(child);
   const stopWatching = watchdog?.start(isNice, () => killWithDescendants(child));
   const pipes = [child.stdout, child.stderr];
   const read = Promise.all(pipes.map((input) => once(createInterface({ input }).on("line", onLine), "close")));
@@ -44,6 +49,7 @@ export async function execute(command, { cwd = ROOT, env, isNice = false, watchd
   } catch (error) {
     return `could not be started: ${error}`;
   } finally {
+    running.delete(child);
     stopWatching?.();
     for (const pipe of pipes) pipe.destroy();
   }

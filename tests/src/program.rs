@@ -3,7 +3,7 @@
 use std::{
     env,
     ffi::OsStr,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Command, Output},
     sync::OnceLock,
 };
@@ -60,25 +60,19 @@ fn build() -> PathBuf {
         Some(profile) => profile,
     };
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    cargo.args([
-        "build",
-        "--quiet",
-        "--workspace",
-        "--bin",
-        "proglog",
-        "--profile",
-        profile,
-    ]);
-    cargo.args(cfg!(feature = "external-tests").then_some("--features=external-tests"));
+    cargo.args(["build", "--quiet", "--bin", "proglog", "--profile", profile]);
+    if cfg!(feature = "external-tests") {
+        cargo.args(["--workspace", "--features=external-tests"]);
+    }
     // Stay in the build of `make one`.
     if env::var_os("PROGLOG_MODULES").is_some_and(|it| it == "quick") {
-        cargo.args(["--config", "../.cargo/check.toml"]);
+        cargo.args(["--config", ".cargo/check.toml"]);
     }
     // Build an example too, so that cargo picks the same features as for the tests and recompiles no dependency.
     cargo
         .args(["--example", "npm", "--target-dir"])
         .arg(target)
-        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")));
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
     // Unset the variables that Cargo set for this test, so that they do not affect the build of another package.
     let is_of_this_test =
         |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");

@@ -368,8 +368,10 @@ fn example_program(name: &str) -> Command {
     if !path.exists() {
         let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let built = Command::new(cargo)
-            .args(["build", "--quiet", "--workspace", "--example", name])
-            .args(cfg!(feature = "external-tests").then_some("--features=external-tests"))
+            .args(["build", "--quiet", "--example", name])
+            // Select what this test was built with, so that no dependency is compiled again.
+            .args(cfg!(feature = "nats").then_some("--workspace"))
+            .args(cfg!(feature = "nats").then_some("--features=external-tests"))
             .current_dir(ROOT)
             .status()
             .unwrap();

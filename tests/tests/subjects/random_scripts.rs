@@ -35,7 +35,7 @@ pub(crate) fn cases() -> Vec<Case> {
         })
         .only_on(&["memory"]),
         // The other subjects open files on background threads, so a seed would not repeat their failures.
-        #[cfg(all(target_os = "linux", feature = "external-tests"))]
+        #[cfg(target_os = "linux")]
         Case::new("continues_after_a_lack_of_descriptors", |subject| {
             run_workloads(subject, 8, |_| Faults::Descriptors);
         })

@@ -10,7 +10,7 @@ pub(super) enum Faults {
     /// The log is on this disk instead of in the subject's directory.
     Disk(FaultBackend),
     /// The process runs out of file descriptors. Unlike a simulated disk, this also reaches the sandbox.
-    #[cfg(all(target_os = "linux", feature = "external-tests"))]
+    #[cfg(target_os = "linux")]
     Descriptors,
 }
 
@@ -50,7 +50,7 @@ impl Faults {
                     has_struck.then(|| format!("Fault::{fault:?} at operation {delay}")),
                 )
             }
-            #[cfg(all(target_os = "linux", feature = "external-tests"))]
+            #[cfg(target_os = "linux")]
             Self::Descriptors if rng.u8(0..3) == 0 => {
                 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
                 use std::os::fd::AsRawFd;
