@@ -62,9 +62,9 @@ one: setup-rust ## run tests soon after a change, with a quickly built module: m
 	@cargo test --workspace --features external-tests --config .cargo/check.toml $(if $(TEST),--test '$(TEST)',--lib --bins) '$(or $(NAME),$(error give a part of the name of a test as NAME=))'
 
 # The runner installs the other tools while cargo compiles.
-test: setup-rust ## install missing tools, and test every part, the core first (SEED=; ALL=1 builds the optional features too)
+test: setup-rust ## install missing tools, and test every part, the core first (SEED=; OPTIONAL=1 makes the build of test-slow)
 	@.ci/setup node
-	@exec node tests/runner/main.mjs quick $(if $(ALL),--all)
+	@exec node tests/runner/main.mjs quick $(if $(OPTIONAL),--optional)
 
 test-slow: setup-rust ## all that `make test` leaves out: optional features, linters, long searches, disks, Firefox, WebKit, packaging, counts (GROUP=, SEED=)
 	@.ci/setup node
@@ -103,10 +103,12 @@ clippy: setup-rust ## check the format, and run Clippy for this system
 	@echo '==> Clippy'
 	@cargo clippy $(DEV) --all-targets -- -D warnings
 
-lint: setup-rust ## run Ruff on the Python code, and Clippy for wasm, macOS and Windows
+lint: setup-rust ## run Ruff on the Python code, and Clippy without the optional features and for wasm, macOS and Windows
 	@.ci/setup ruff rust wasm32-wasip2
 	@echo '==> Ruff'
 	@target/ruff/bin/ruff check --quiet && target/ruff/bin/ruff format --quiet --diff
+	@echo '==> Clippy without the optional features'
+	@cargo clippy --config .cargo/dev.toml --all-targets -- -D warnings
 	@for target in $(WASM_TARGETS) wasm32-wasip2; do \
 		echo "==> Clippy for $$target" && \
 		cargo clippy $(GUEST) --target "$$target" -- -D warnings || exit; \

@@ -26,6 +26,14 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run
 
+  # .ci/run tests only the build with the optional features.
+  default-features:
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install --no-self-update
+      - run: cargo test --locked --no-fail-fast
+
   core-and-sandbox:
     strategy:
       fail-fast: false

@@ -6,6 +6,7 @@
  * @property {string[]} [programs] whole programs of Rust tests
  * @property {Record<string, RegExp>} [tests] some tests of other programs
  * @property {Record<string, RegExp>} [shortened] like `tests`, but `make test` runs them too, with `SHORT_SEARCHES`
+ *   and without the optional features
  * @property {string[]} [doctests] directories whose doctests it runs
  * @property {string[]} [files] files of `www/test`
  * @property {string[]} [firefox] files of `www/test` that run in Firefox, too
@@ -57,6 +58,11 @@ export const GROUPS = {
       cli: /\bnative::|::(abandoned_searches|a_tail_follows_through_silence|every_tar_unpacks|groff_has_no_warning|memory_does_not_grow_with_the_log$)/,
       http: /\bnative::/,
       proglog_server: /^(?!simulator::)/,
+    },
+    // These check more if gRPC, NATS and PostgreSQL are built.
+    shortened: {
+      cli: /^(serve_tokens::(a_token_is_needed|the_right_to_summarize)|serve_jwt::(a_jwt_has|an_invalid_jwt)|interrupted::no_verb_succeeds_when_it_is_interrupted|failures::too_few_descriptors)/,
+      http: /^debug::settings_show_no_secrets$/,
     },
     doctests: ["host/server/"],
   },

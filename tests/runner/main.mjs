@@ -1,4 +1,4 @@
-// Runs the tests: `main.mjs quick [--all]` for `make test`, `main.mjs slow [GROUP]` for `make test-slow`, `main.mjs long`
+// Runs the tests: `main.mjs quick [--optional]` for `make test`, `main.mjs slow [GROUP]` for `make test-slow`, `main.mjs long`
 // for `make test-long`, and `main.mjs planted` for `make test-planted`.
 //
 // Tests that have deadlines run in the foreground, about one on each core. They often wait, so compilers, linters and tests
@@ -32,7 +32,7 @@ const BACKGROUND_IN_TURN = { width: 1, isNice: true };
 
 const RUNS = { quick: runQuick, slow: runSlow, long: runLong, planted: runPlanted };
 
-const [run, groupName, ...rest] = process.argv.slice(2).filter((it) => it !== "--all");
+const [run, groupName, ...rest] = process.argv.slice(2).filter((it) => it !== "--optional");
 const groups = Object.entries(GROUPS).flatMap(([name, group]) => (name === (groupName ?? name) ? [group] : []));
 if ((run !== "quick" && run !== "slow" && run !== "long" && run !== "planted") || groups.length === 0 || rest.length > 0) {
   console.error(`run \`make test\`, \`make test-long\`, \`make test-planted\`, \`make test-slow\`, or \`make test-slow GROUP=NAME\` with one of: ${Object.keys(GROUPS).join(", ")}`);
@@ -41,10 +41,8 @@ if ((run !== "quick" && run !== "slow" && run !== "long" && run !== "planted") |
 
 /** The options of all builds. With the same packages and features each time, cargo compiles each crate once. */
 const CARGO =
-  run === "quick" && !process.argv.includes("--all") ? ["--features", "proglog-host/external-tests"] : ["--workspace", "--features", "external-tests"];
+  run === "quick" && !process.argv.includes("--optional") ? ["--features", "proglog-host/external-tests"] : ["--workspace", "--features", "external-tests"];
 
-// Missing tools are installed while cargo compiles.
-const toolsInstalled = installTools();
 console.log(`==> The random tests begin with the seed ${process.env["PROGLOG_SEED"] ?? 0}`);
 
 /** @type {{ target_directory: string, workspace_root: string, packages: { targets: Target[] }[] }} */
@@ -53,6 +51,8 @@ const built = join(workspace.target_directory, "debug");
 process.env["PROGLOG_BIN"] = join(built, "proglog");
 process.env["PROGLOG_MODULES_BIN"] = join(built, "examples/npm");
 
+// Missing tools are installed while cargo compiles.
+const toolsInstalled = installTools();
 const report = new Report();
 await Promise.all([RUNS[run](), toolsInstalled]);
 process.exitCode = report.end() ? 0 : 1;

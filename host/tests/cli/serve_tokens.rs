@@ -224,6 +224,7 @@ fn a_token_is_needed_for_each_route_and_gives_its_own_rights_only() {
         ("GET", "/v1/metrics"),
         ("GET", "/v1/streams"),
         ("GET", "/v1/token"),
+        #[cfg(feature = "grpc")]
         ("POST", "/log.v1.Log/GetServers"),
     ] {
         let grpc = [("content-type", "application/grpc")];
