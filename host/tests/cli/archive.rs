@@ -95,6 +95,10 @@ fn an_archive_keeps_metadata_and_forks_and_unpacks_to_a_snapshot() {
 }
 
 #[test]
+#[cfg_attr(
+    not(feature = "external-tests"),
+    ignore = "needs bsdtar and BusyBox: run `make test-slow`"
+)]
 fn every_tar_unpacks_an_archive_with_shared_stores() {
     let mut site = Site::new("native", &["--segment-bytes-max", "1K"]);
     // A long name needs extra headers, also as the target of a link.
