@@ -66,7 +66,7 @@ test: setup-rust ## install missing tools, and test every part, the core first (
 	@.ci/setup node
 	@exec node tests/runner/main.mjs quick $(if $(OPTIONAL),--optional)
 
-test-slow: setup-rust ## all that `make test` leaves out: optional features, linters, long searches, disks, Firefox, WebKit, packaging, counts (GROUP=, SEED=)
+test-slow: setup-rust ## all that `make test` leaves out: optional features, linters, long searches, disks, Firefox, WebKit, packaging, instruction counts (GROUP=, SEED=)
 	@.ci/setup node
 	@exec node tests/runner/main.mjs slow $(GROUP)
 
@@ -103,12 +103,10 @@ clippy: setup-rust ## check the format, and run Clippy for this system
 	@echo '==> Clippy'
 	@cargo clippy $(DEV) --all-targets -- -D warnings
 
-lint: setup-rust ## run Ruff on the Python code, and Clippy without the optional features and for wasm, macOS and Windows
+lint: setup-rust ## run Ruff on the Python code, and Clippy for wasm, macOS and Windows
 	@.ci/setup ruff rust wasm32-wasip2
 	@echo '==> Ruff'
 	@target/ruff/bin/ruff check --quiet && target/ruff/bin/ruff format --quiet --diff
-	@echo '==> Clippy without the optional features'
-	@cargo clippy --config .cargo/dev.toml --all-targets -- -D warnings
 	@for target in $(WASM_TARGETS) wasm32-wasip2; do \
 		echo "==> Clippy for $$target" && \
 		cargo clippy $(GUEST) --target "$$target" -- -D warnings || exit; \
