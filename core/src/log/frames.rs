@@ -62,14 +62,9 @@ impl<B: Backend> Log<B> {
             self.shared.appender.append_frames(batch, start, end)?;
             if end <= last {
                 // Seal the segment, because recovery would drop an incomplete batch at the end of the active one.
-                self.shared
-                    .commit
-                    .seal_segment_of(start)
-                    .map_err(|e| match *e {
-                        // Closing the log has sealed the segment.
-                        Error::Closed => e,
-                        _ => self.shared.status.poison_with_error(e),
-                    })?;
+                let sealed = self.shared.commit.seal_segment_of(start);
+                sealed.map_err(|e| self.shared.status.poison_with_error(e))?;
+                self.shared.scheduler.catch_up();
             }
         }
         self.sync()

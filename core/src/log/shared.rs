@@ -88,7 +88,6 @@ pub(super) struct Shared<B: Backend> {
     pub(super) reader: Arc<Reader<B>>,
     pub(super) commit: Arc<GroupCommit<B>>,
     pub(super) writer: Arc<Writer<B>>,
-    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     pub(super) outbox: Arc<Outbox<B>>,
     pub(super) segments: Arc<Segments<B>>,
     /// Dropped after all files, because Windows can remove the directory only then.
@@ -158,7 +157,6 @@ impl<B: Backend> Shared<B> {
             reader,
             commit,
             writer,
-            #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
             outbox,
             segments,
             directory,
@@ -189,16 +187,15 @@ impl<B: Backend> Shared<B> {
             self.status.finish_close();
             return Ok(());
         }
-        // Keep a failure as poison, so that closing another clone reports it too.
-        let seal = |leader: &Leader<'_, B>, writer: &mut WriterState<B>| {
-            self.status.poison_if_failed(leader.seal_for_close(writer))
-        };
-        (self.close_with(seal)).unwrap_or_else(|| self.status.check_poisoned())
+        // A failure poisons the log, so that closing another clone reports it too.
+        let closed = self.close_with(|leader, writer| leader.seal_with_active(writer));
+        closed.unwrap_or_else(|| self.status.check_poisoned())
     }
 
     /// Closes the log, and removes its files.
     pub(super) fn remove(&self) -> Result<(), BoxedError> {
         self.status.check_writable()?;
+        self.writer.set_retention_due(false);
         let removed = self.close_with(|_, _| self.remove_all());
         removed.ok_or(Error::Closed)?
     }
@@ -214,31 +211,34 @@ impl<B: Backend> Shared<B> {
         self.scheduler.stop();
         // Appends are left if this is the sealer's own thread, or if another thread is stopping it.
         self.finish_queued_async();
+        if self.retainer.is_due() {
+            // Ignore errors, as the threads do. One that poisons the log also fails the close.
+            let _ = self.retainer.enforce();
+        }
         let _wakes = Postponed::begin();
-        // A rewrite creates files without any other lock, and must not go on beside the directory's next writer.
-        let _rewriting = self.rewriter.lock();
-        let _removing = self.truncator.lock();
-        let leader = self.commit.lead();
-        let mut writer = self.writer.lock_unchecked();
-        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-        let mut outbox = self.outbox.lock();
-        // Set `closed` while holding `leader`, `writer` and `opened`. A read that rebuilds an index file holds one of
-        // these locks and checks `closed` first, so no read changes a file after the log is closed.
-        let opened = self.segments.block_opening();
-        let was_closed = self.status.begin_close();
-        drop(opened);
-        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-        let stored = (outbox.as_mut().filter(|_| !was_closed))
-            .map_or(Ok(()), |it| self.outbox.store_cursor(it));
-        let done = (!was_closed).then(|| last(&leader, &mut writer));
-        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-        let done = done.map(|done| done.and(stored));
-        self.directory.backend().release();
+        let done = {
+            // Let running operations finish, because they must not be refused halfway.
+            let _rewriting = self.rewriter.lock();
+            let _removing = self.truncator.lock();
+            let leader = self.commit.lead();
+            let mut writer = self.writer.lock_unchecked();
+            let mut outbox = self.outbox.lock();
+            (!self.status.is_closed()).then(|| {
+                let stored = (outbox.as_mut().filter(|_| cfg!(not(target_os = "unknown"))))
+                    .map_or(Ok(()), |it| self.outbox.store_cursor(it));
+                let done = last(&leader, &mut writer);
+                self.status.begin_close();
+                done.and(stored)
+            })
+        };
+        self.directory.release();
         self.status.finish_close();
         done
     }
 
+    /// Removes the files, even if the log is poisoned.
     fn remove_all(&self) -> Result<(), BoxedError> {
+        self.status.begin_close();
         let _closed = self.segments.close_sealed();
         let list = self.segments.list_owned();
         crate::segment::require_unheld(self.directory.backend(), list.bases())?;

@@ -259,7 +259,7 @@ impl<B: Backend> Subscription<B> {
                 Err(Error::OffsetOutOfRange { next, .. }) if self.next >= next => Ok(Next::NotYet),
                 Err(e @ Error::OffsetOutOfRange { lowest, .. }) => {
                     // Wait for a running reset, which announces its first offset before the log has it.
-                    drop(shared.segments.block_opening());
+                    shared.segments.wait_for_removal();
                     if shared.segments.list().lowest() < lowest {
                         continue;
                     }

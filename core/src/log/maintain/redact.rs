@@ -69,7 +69,7 @@ impl<B: Backend> Log<B> {
         shared.status.check_writable()?;
         let _rewriting = shared.rewriter.lock();
         let record_bytes = self.read(offset)?.frame().len() as u64;
-        if shared.segments.unsealed().count() > 0 && !shared.status.is_closed() {
+        if shared.segments.unsealed().count() > 0 {
             // Free the preallocated space of full segments before asking how much space is left.
             shared.commit.lead().seal_all()?;
         }
@@ -93,6 +93,7 @@ impl<B: Backend> Log<B> {
             if !self.was_truncated(offset, truncations)?
                 && let Some(removed) = shared.rewriter.rewrite(&entry, &mut should_remove).await?
             {
+                shared.scheduler.catch_up();
                 return Ok(is_shared || removed.was_shared);
             }
             // A concurrent truncation cancels the rewrite. Retry if the record survived the truncation.
@@ -180,6 +181,7 @@ impl<B: Backend> Log<B> {
         }
         // Wait for a running truncation, which hides records before it removes their files.
         shared.truncator.lowest_truncation(&truncations)?;
+        shared.scheduler.catch_up();
         Ok(removed)
     }
 

@@ -94,11 +94,7 @@ impl<B: Backend> Log<B> {
         found: &mut Vec<SegmentReport>,
     ) -> Result<Option<Offset>, BoxedError> {
         let _removing = self.shared.truncator.lock();
-        // Under the writer's lock, each full segment of the list is either sealed or queued for sealing.
-        let list = {
-            let _writer = self.shared.writer.lock_unchecked();
-            self.shared.segments.list_owned()
-        };
+        let list = self.shared.segments.list_owned();
         let first = list.bases()[1..].partition_point(|next| next <= offsets.start());
         let sealed = list.entries()[first..]
             .iter()
@@ -124,10 +120,8 @@ impl<B: Backend> Log<B> {
             // Stop appends and write the buffered records to the file. Otherwise the segment could end within a record
             // or a batch, and would seem torn.
             let mut writer = self.shared.writer.lock_unchecked();
-            if !self.shared.status.is_poisoned() && !self.shared.status.is_closed() {
-                self.shared
-                    .status
-                    .poison_unless_unchanged(writer.active().flush_buffer())?;
+            if self.shared.status.may_write() {
+                (self.shared.directory).write_retryable(|_| writer.active().flush_buffer())?;
             }
             found.push(self.verify_segment(&locator_of(list.active()))?);
         }

@@ -181,12 +181,9 @@ impl<B: Backend> Appender<B> {
             self.sync_to(next)?;
             self.segments
                 .publish(self.writer.lock()?.active().files(), next);
-        } else if self.segments.unsealed().count() < UNSEALED_MAX {
-            self.writer.roll(&mut writer)?;
-            self.scheduler.sync_new_files_soon();
+        } else if self.writer.roll(&mut writer, None)? {
             drop(writer);
-            self.scheduler.seal_soon()?;
-            self.scheduler.retain_soon()?;
+            self.scheduler.after_roll()?;
         } else {
             drop(writer);
             self.commit.seal_to_fewer_than(UNSEALED_MAX)?;
@@ -287,7 +284,8 @@ impl<B: Backend> Appender<B> {
         let wanted = to.saturating_sub(segment.prepared_to().max(end));
         // Fail early instead of filling the disk.
         self.directory.require_space(RESERVE, with_index(wanted))?;
-        let short = self.status.poison_if_failed(segment.prepare(to, || true))?;
+        let should_continue = || self.status.check_open().is_ok();
+        let short = (self.directory).write(|_| segment.prepare(to, should_continue))?;
         short.map_or(Ok(()), |e| {
             Err(Error::io(RESERVE, self.directory.backend().name(), e))
         })

@@ -45,6 +45,7 @@ pub(in crate::log) fn enable(log: &Arc<Shared<FsBackend>>) {
     log.scheduler.sealer().enable(spawn(run_sealer));
     log.scheduler.remover().enable(spawn(run_remover));
     if log.directory.options().retention.age_max.is_some() {
+        log.writer.set_retention_due(true);
         log.scheduler.worker().submit(|_| ());
     }
 }
@@ -212,7 +213,7 @@ fn shrink(log: &Shared<FsBackend>) {
     log.commit.forget_synced_bytes();
     let _wakes = Postponed::begin();
     if let Ok(mut writer) = log.writer.lock() {
-        let _ = log.status.poison_unless_unchanged(writer.active().shrink());
+        let _ = (log.directory).write_retryable(|_| writer.active().shrink());
     }
 }
 

@@ -15,13 +15,14 @@ use std::{
 
 pub use self::{batching::CommitBatching, external::ExternalSync};
 use super::{
-    segments::{Segments, UNSEALED_MAX},
+    directory::Directory,
+    segments::Segments,
     status::Status,
     subscribers::Postponed,
     writer::{SegmentAndEnd, Writer, WriterState},
 };
 use crate::{
-    Backend, Error, Offset, Result,
+    Backend, Offset, Result,
     error::BoxedError,
     segment::SegmentFiles,
     sync::{
@@ -51,6 +52,7 @@ pub(crate) struct GroupCommit<B: Backend> {
     arrived: AtomicU64,
     writer: Arc<Writer<B>>,
     segments: Arc<Segments<B>>,
+    directory: Arc<Directory<B>>,
     status: Arc<Status>,
 }
 
@@ -75,6 +77,7 @@ impl<B: Backend> GroupCommit<B> {
             arrived: 0.into(),
             writer: Arc::clone(writer),
             segments: Arc::clone(writer.segments()),
+            directory: Arc::clone(writer.directory()),
             status: Arc::clone(writer.directory().status()),
         }
     }
@@ -87,7 +90,7 @@ impl<B: Backend> GroupCommit<B> {
     /// becomes the leader, syncs, and returns `Some`. The caller must not hold the writer's lock.
     ///
     /// A failed sync is never repeated, because the operating system may have dropped the unwritten bytes. It poisons
-    /// the log: the leader returns the I/O error, and the threads that waited for it return [`Error::Poisoned`].
+    /// the log: the leader returns the I/O error, and the threads that waited for it return `Error::Poisoned`.
     pub(crate) fn sync_to(&self, end: Offset) -> Result<Option<CompletedSync<B>>, BoxedError> {
         self.arrived.fetch_add(1, Relaxed);
         let mut state = lock(&self.state);
@@ -115,11 +118,7 @@ impl<B: Backend> GroupCommit<B> {
         let batching = state.batching;
         let leader = Leader::new(self, state);
         let batching = batching.wait_for_more(&self.arrived);
-        let (segment, store_end) = leader.sync().map_err(|e| match *e {
-            // A truncation has removed the records, so the close has not made `end` durable. Nothing has failed.
-            Error::Closed => e,
-            _ => self.status.poison_with_error(e),
-        })?;
+        let (segment, store_end) = self.directory.write(|_| leader.sync())?;
         let counts = leader.end(|state| {
             state.batching = batching.synced(&self.arrived);
             state.count_sync(segment.base(), store_end)
@@ -165,9 +164,9 @@ impl<B: Backend> GroupCommit<B> {
         // The successor of an empty segment would get the same base.
         if !offsets.is_empty() && ends(offsets) {
             self.writer.flush_for_removal(&mut writer)?;
-            // Recovery looks for a limited number of unsealed segments.
-            leader.seal_all_but(UNSEALED_MAX - 1)?;
-            self.writer.roll(&mut writer)?;
+            while !self.writer.roll(&mut writer, None)? {
+                leader.seal_all()?;
+            }
         }
         drop(writer);
         leader.seal_all()
@@ -298,7 +297,7 @@ impl<'a, B: Backend> Leader<'a, B> {
         let (files, next) = writer.flush_for_sync()?;
         let store_end = files.store_bytes();
         self.seal_unsealed(0, false)?;
-        writer.directory().sync_new_files()?;
+        self.commit.directory.sync_new_files()?;
         Ok((files, next, store_end))
     }
 
@@ -322,10 +321,8 @@ impl<'a, B: Backend> Leader<'a, B> {
         self.seal_all_but(0)
     }
 
-    pub(crate) fn seal_all_but(&self, kept: usize) -> Result<(), BoxedError> {
-        self.commit.status.check_poisoned()?;
-        let sealed = self.seal_unsealed(kept, true);
-        self.commit.status.poison_if_failed(sealed)
+    fn seal_all_but(&self, kept: usize) -> Result<(), BoxedError> {
+        (self.commit.directory).write(|_| self.seal_unsealed(kept, true))
     }
 
     /// Seals the full segments except the last `kept`. Leaves those that fill up meanwhile, or steady appends could
@@ -336,7 +333,7 @@ impl<'a, B: Backend> Leader<'a, B> {
             let Some((files, next)) = segments.unsealed().oldest() else {
                 return Ok(());
             };
-            segments.directory().sync_new_files()?;
+            commit.directory.sync_new_files()?;
             match entries_may_wait {
                 true => files.seal_best_effort_checked()?,
                 false => files.seal()?,
@@ -352,11 +349,12 @@ impl<'a, B: Backend> Leader<'a, B> {
     }
 
     /// Seals all segments, including the active one, and publishes their records.
-    pub(crate) fn seal_for_close(&self, writer: &mut WriterState<B>) -> Result<(), BoxedError> {
-        self.commit.status.check_poisoned()?;
-        writer.active().flush_buffer()?;
-        self.seal_all()?;
-        writer.active().seal()?;
+    pub(crate) fn seal_with_active(&self, writer: &mut WriterState<B>) -> Result<(), BoxedError> {
+        self.commit.directory.write(|_| {
+            writer.active().flush_buffer()?;
+            self.seal_unsealed(0, true)?;
+            writer.active().seal()
+        })?;
         // Appends through other clones may be waiting for this sync.
         let next = writer.active().next_offset();
         self.commit.set_durable(next);

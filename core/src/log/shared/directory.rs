@@ -1,5 +1,7 @@
 //! The directory of an open log: the durability of its file names, and its free space.
 
+mod write_guard;
+
 use std::{io, sync::Arc, time::Duration};
 
 use super::{status::Status, subscribers::Postponed};
@@ -7,7 +9,7 @@ use crate::{
     Backend, Error, Options, Result,
     error::BoxedError,
     segment::{SegmentFiles, sync_directory},
-    sync::{Mutex, lock},
+    sync::{Condvar, Mutex, lock},
 };
 
 /// Automatic preallocation requires free disk space of at least this multiple of the preallocated size.
@@ -19,6 +21,9 @@ pub(crate) const REMOVE_RECORDS: &str = "remove records from";
 pub(crate) struct Directory<B: Backend> {
     /// Whether files were created since the directory was last synced.
     has_unsynced_files: Mutex<bool>,
+    /// The number of write guards.
+    writes: Mutex<usize>,
+    write_ended: Condvar,
     backend: B,
     options: Options,
     status: Arc<Status>,
@@ -28,12 +33,15 @@ impl<B: Backend> Directory<B> {
     pub(crate) fn new(backend: B, options: Options, status: &Arc<Status>) -> Self {
         Self {
             has_unsynced_files: Mutex::default(),
+            writes: Mutex::default(),
+            write_ended: Condvar::new(),
             backend,
             options,
             status: Arc::clone(status),
         }
     }
 
+    /// Returns the backend for reading. Changes go through [`Directory::write`].
     pub(crate) fn backend(&self) -> &B {
         &self.backend
     }
@@ -63,7 +71,7 @@ impl<B: Backend> Directory<B> {
 
     /// Syncs the directory. A failure poisons the log, because the sync also covers the names of new segments.
     pub(crate) fn sync(&self) -> Result<(), BoxedError> {
-        self.status.poison_if_failed(sync_directory(&self.backend))
+        self.write(sync_directory)
     }
 
     /// Syncs the directory if files were created since it was last synced.
@@ -89,8 +97,7 @@ impl<B: Backend> Directory<B> {
         // Hold the lock during the sync: another thread that reads `false` relies on the directory being synced.
         let mut unsynced = lock(&self.has_unsynced_files);
         if *unsynced {
-            // Poison the log before unlocking, so that no other thread repeats a failed sync.
-            self.status.check_poisoned()?;
+            // A failure poisons the log before it is unlocked, so no other thread repeats the sync.
             self.sync()?;
             *unsynced = false;
         }
@@ -105,17 +112,19 @@ impl<B: Backend> Directory<B> {
         &self,
         segment: &SegmentFiles<B::File>,
         to: u64,
-        should_continue: impl FnMut() -> bool,
+        mut should_continue: impl FnMut() -> bool,
     ) -> Result<(), BoxedError> {
         let to = to.min(self.preallocation_limit(segment));
         let wanted = to.saturating_sub(segment.prepared_to());
         if wanted == 0 || self.available_bytes() / AVAILABLE_MIN < wanted {
             return Ok(());
         }
-        // Ignore a full disk: the log works without prepared space.
-        self.status
-            .poison_if_failed(segment.prepare(to, should_continue))
-            .map(drop)
+        let should_continue = || self.status.may_write() && should_continue();
+        match self.write(|_| segment.prepare(to, should_continue)) {
+            Err(e) if matches!(*e, Error::Io { .. }) => Err(e),
+            // The log works without prepared space, and the sync that has asked for it has succeeded.
+            _ => Ok(()),
+        }
     }
 
     /// Returns the position up to which `segment` may be preallocated: `segment_bytes_max`, or the end of its store if

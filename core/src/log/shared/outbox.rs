@@ -78,10 +78,7 @@ impl<B: Backend> Outbox<B> {
     /// Locks the outbox. Fails if the log is closed or poisoned.
     pub(crate) fn lock_if_open(&self) -> Result<MutexGuard<'_, Option<OutboxState>>, BoxedError> {
         let outbox = self.lock();
-        if self.directory.status().is_closed() {
-            return Err(Error::Closed.into());
-        }
-        self.directory.status().check_poisoned()?;
+        self.directory.status().check_open()?;
         Ok(outbox)
     }
 
@@ -103,8 +100,15 @@ impl<B: Backend> Outbox<B> {
             }
         };
         let changed = change(outbox);
-        outbox.store(&self.directory)?;
+        (self.directory).write_retryable(|backend| outbox.store(backend))?;
         Ok(changed)
+    }
+
+    /// Makes the outbox durable. Returns `false` if the log was never shipped.
+    pub(crate) fn store_if_shipped(&self) -> Result<bool, BoxedError> {
+        let is_shipped = self.lock().is_some();
+        is_shipped.then(|| self.update(|_| ())).transpose()?;
+        Ok(is_shipped)
     }
 
     /// Gives the records from `next` on a new source, if the log has ever been shipped. The caller holds the writer.
@@ -113,10 +117,15 @@ impl<B: Backend> Outbox<B> {
         if cfg!(target_os = "unknown") {
             return Ok(());
         }
-        let lowest = self.segments.list().lowest();
-        let mut outbox = self.lock();
-        let renew = |it: &mut OutboxState| it.renew(&self.directory, lowest..next);
-        outbox.as_mut().map_or(Ok(()), renew)
+        let Some(outbox) = &mut *self.lock() else {
+            return Ok(());
+        };
+        let (held, clock) = (
+            self.segments.list().lowest()..next,
+            self.directory.options().clock,
+        );
+        outbox.renew(held, clock);
+        (self.directory).write_retryable(|backend| outbox.store_twice(backend))
     }
 
     /// Moves the cursor up to the first offset after a reset, so that shipping does not report the lower ones as removed.
@@ -143,6 +152,6 @@ impl<B: Backend> Outbox<B> {
         if let Some(active) = &*self.segments.list().active().files() {
             active.check_in_place()?;
         }
-        outbox.store(&self.directory)
+        outbox.store(self.directory.backend())
     }
 }

@@ -177,7 +177,7 @@ impl<B: Backend> Reader<B> {
             // Seal the segment first, which syncs it: an index must not have entries for records that are not on stable
             // storage.
             let leader = self.commit.lead();
-            if !self.status.is_closed() {
+            if self.status.may_write() {
                 leader.seal_all()?;
             }
         }

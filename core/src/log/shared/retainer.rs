@@ -8,7 +8,7 @@ use super::{
     commit::GroupCommit,
     directory::Directory,
     reader::Reader,
-    segments::{SegmentEntry, SegmentList, Segments, UNSEALED_MAX},
+    segments::{SegmentEntry, SegmentList, Segments},
     truncator::{RemovalGuard, Truncator},
 };
 use crate::{
@@ -76,10 +76,17 @@ impl<B: Backend> Retainer<B> {
         lock(&self.age_clock).ahead()
     }
 
+    /// Returns whether a segment has ended since retention was last enforced.
+    pub(crate) fn is_due(&self) -> bool {
+        !self.directory.options().retention.is_unlimited()
+            && self.commit.writer().is_retention_due()
+            && self.directory.status().may_write()
+    }
+
     /// Removes the segments that the log's retention no longer keeps. Does not trust a clock that jumps ahead.
     pub(crate) fn enforce(&self) -> Result<(), BoxedError> {
         let (retention, now_ms) = self.guarded_retention();
-        self.enforce_at(&self.truncator.lock(), &retention, now_ms, usize::MAX)
+        self.enforce_own(&self.truncator.lock(), retention, now_ms, usize::MAX)
     }
 
     /// Like [`Retainer::enforce`], for an append in a log without threads: removes only a few segments, and does not
@@ -87,12 +94,24 @@ impl<B: Backend> Retainer<B> {
     pub(crate) fn enforce_briefly(&self) -> Result<(), BoxedError> {
         let (retention, now_ms) = self.guarded_retention();
         let remove =
-            |removing| self.enforce_at(&removing, &retention, now_ms, REMOVED_BY_APPEND_MAX);
+            |removing| self.enforce_own(&removing, retention, now_ms, REMOVED_BY_APPEND_MAX);
         match self.truncator.try_lock().map_or(Ok(()), remove) {
             // A file that another program holds must not fail the append. The next segment tries again.
             Err(e) if e.is_held() && e.is_unchanged() => Ok(()),
             removed => removed,
         }
+    }
+
+    /// Enforces the retention of the log's options.
+    fn enforce_own(
+        &self,
+        removing: &RemovalGuard<'_>,
+        retention: Retention,
+        now_ms: Option<u64>,
+        count_max: usize,
+    ) -> Result<(), BoxedError> {
+        self.commit.writer().set_retention_due(false);
+        self.enforce_at(removing, &retention, now_ms, count_max)
     }
 
     /// Returns the retention that is safe to enforce now, and the time. Calls the user's clock, so hold no lock.
@@ -137,21 +156,13 @@ impl<B: Backend> Retainer<B> {
     /// Begins a new segment if the first record of the active one is older than `age_max`. Otherwise a log with few
     /// appends would keep that record until the segment is full.
     fn roll_if_old(&self, age_max: Duration, now_ms: u64) -> Result<(), BoxedError> {
-        let is_old = |active: &SegmentFiles<B::File>| -> Result<bool, BoxedError> {
-            let first_ms = first_appended_ms(active)?;
-            Ok(first_ms.is_some_and(|first_ms| is_older(first_ms, age_max, now_ms)))
+        let Some(active) = self.segments.list().active().files().clone() else {
+            return Ok(());
         };
-        let list = self.segments.list_owned();
-        if !list.active().files().as_deref().map_or(Ok(false), is_old)? {
+        if !first_appended_ms(&active)?.is_some_and(|ms| is_older(ms, age_max, now_ms)) {
             return Ok(());
         }
-        let leader = self.commit.lead();
-        leader.seal_all()?;
-        let mut writer = self.commit.writer().lock()?;
-        if self.segments.unsealed().count() < UNSEALED_MAX && is_old(writer.active().files())? {
-            self.commit.writer().roll(&mut writer)?;
-        }
-        Ok(())
+        (self.commit).seal_for_removal(&|offsets| offsets.start == active.base())
     }
 
     /// Returns the first offset to keep: the base of a segment, or the log's next offset. At most `count_max` segments

@@ -63,10 +63,10 @@ impl<B: Backend> Rewriter<B> {
         entry: &Arc<SegmentEntry<B>>,
         should_remove: &mut RecordFilter<'_>,
     ) -> Result<Option<Removed>, BoxedError> {
+        let backend = &*self.directory.begin_write()?;
         let written = match self.open_to_rewrite(entry) {
             Ok(segment) => {
-                let written =
-                    Rewritten::write(self.directory.backend(), &segment, &[], should_remove).await;
+                let written = Rewritten::write(backend, &segment, &[], should_remove).await;
                 written.map_err(|e| self.directory.with_bytes_needed(e, segment.file_bytes()))
             }
             Err(e) => Err(e),
@@ -81,32 +81,27 @@ impl<B: Backend> Rewriter<B> {
             written => written?,
         };
         let synced = self.directory.sync();
-        synced.inspect_err(|_| written.discard(self.directory.backend()))?;
+        synced.inspect_err(|_| written.discard(backend))?;
         pause().await;
         let _removing = self.truncator.lock();
-        if let Err(e) = self
-            .status
-            .check_poisoned()
-            .and_then(|()| require_unheld(self.directory.backend(), &[entry.base]))
-        {
-            written.discard(self.directory.backend());
-            return Err(e);
-        }
+        let ready =
+            (self.status.check_open()).and_then(|()| require_unheld(backend, &[entry.base]));
+        ready.inspect_err(|_| written.discard(backend))?;
         let mut index_in_place = Ok(());
-        let replaced = self.segments.replace_files(entry, || {
-            let put = match written.install_index(self.directory.backend()) {
-                Err(e) if e.is_unchanged() => {
-                    index_in_place = Err(e);
-                    return Ok(false);
-                }
-                put => put.and_then(|()| written.install_store(self.directory.backend())),
-            };
-            // After a failure here it is unknown which files the log has, so the log is poisoned.
-            self.status.poison_if_failed(put).map(|()| true)
-        })?;
+        let put_in_place = |backend: &B| match written.install_index(backend) {
+            Err(e) if e.is_unchanged() => {
+                index_in_place = Err(e);
+                Ok(false)
+            }
+            put => put
+                .and_then(|()| written.install_store(backend))
+                .map(|()| true),
+        };
+        let replaced =
+            (self.segments).replace_files(entry, || self.directory.write(put_in_place))?;
         self.outbox.count_rewrite();
         if !replaced {
-            written.discard(self.directory.backend());
+            written.discard(backend);
             index_in_place?;
         }
         Ok(replaced.then_some(written.removed))

@@ -79,26 +79,26 @@ impl<B: Backend> Scheduler<B> {
         &self.worker
     }
 
-    /// Has the names of a new segment synced. Without a worker, the next sync or the next roll does it.
-    pub(crate) fn sync_new_files_soon(&self) {
-        self.worker.submit(|tasks| tasks.sync_new_files = true);
-    }
-
-    /// Wakes the sealer thread or, if there is none, seals one full segment once [`UNSEALED_KEPT`] have accumulated.
-    pub(crate) fn seal_soon(&self) -> Result<(), BoxedError> {
-        if self.sealer.submit(|_| ()) || self.segments.unsealed().count() < UNSEALED_KEPT {
-            return Ok(());
+    /// Schedules the work that follows the end of a segment. A log without threads does it on the calling thread, which
+    /// may hold the rewriter's lock, but no other. If a caller fails before this, the next roll or the close catches up.
+    pub(crate) fn after_roll(&self) -> Result<(), BoxedError> {
+        if self.segments.unsealed().count() > 0 {
+            // Without a worker, the next sync or the next roll syncs the new names.
+            self.worker.submit(|tasks| tasks.sync_new_files = true);
+            if !self.sealer.submit(|_| ()) && self.segments.unsealed().count() >= UNSEALED_KEPT {
+                self.commit.seal_to_fewer_than(UNSEALED_KEPT)?;
+            }
         }
-        self.commit.seal_to_fewer_than(UNSEALED_KEPT)
-    }
-
-    /// Removes expired segments: in the background if the log has threads, otherwise on the calling thread.
-    pub(crate) fn retain_soon(&self) -> Result<(), BoxedError> {
-        let is_unlimited = self.directory.options().retention.is_unlimited();
-        if is_unlimited || self.worker.submit(|tasks| tasks.retain = true) {
+        if !self.retainer.is_due() || self.worker.submit(|tasks| tasks.retain = true) {
             return Ok(());
         }
         self.retainer.enforce_briefly()
+    }
+
+    /// Like [`Scheduler::after_roll`], for a call whose own work has succeeded and must not be reported as failed. If an
+    /// error poisons the log, the next call reports that.
+    pub(crate) fn catch_up(&self) {
+        let _ = self.after_roll();
     }
 
     /// Returns whether the appender has to sync now, because records have been unsynced for `interval`. If the log has

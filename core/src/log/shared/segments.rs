@@ -10,7 +10,7 @@ pub(crate) use self::{
     list::{SegmentEntry, SegmentList},
     unsealed::UNSEALED_MAX,
 };
-use super::{directory::Directory, status::Status};
+use super::{directory::Directory, status::Status, subscribers::Postponed};
 use crate::{
     Backend, Damaged, Error, Offset, Record, Result,
     error::BoxedError,
@@ -158,25 +158,10 @@ impl<B: Backend> Segments<B> {
         entry: &Arc<SegmentEntry<B>>,
         verify_index: bool,
     ) -> Result<Arc<SegmentFiles<B::File>>, BoxedError> {
-        // Opening a sealed segment changes at most its index, which can be rebuilt.
-        let opened = self.open_and_cache(entry, verify_index);
-        self.status
-            .poison_unless_unchanged(opened.map_err(BoxedError::unchanged))
-    }
-
-    fn open_and_cache(
-        &self,
-        entry: &Arc<SegmentEntry<B>>,
-        verify_index: bool,
-    ) -> Result<Arc<SegmentFiles<B::File>>, BoxedError> {
+        let _wakes = Postponed::begin();
         let mut opened = lock(&self.opened);
         let (backend, options) = (self.directory.backend(), self.directory.options());
-        // Check the status under the lock, which keeps the log from being closed afterwards.
-        let others_may_write = self.status.is_read_only() || self.status.is_closed();
-        // A poisoned log corrects no index, because a failed truncation leaves its list outdated.
-        let may_write = !others_may_write && !self.status.is_poisoned();
         let last = self.list().active().files();
-        let listed_with = last.as_deref().filter(|_| others_may_write);
         // A cut holds this lock until the new list is published. If the entry is not in the list, its segment was
         // removed or has become the active one, whose files only the writer may open.
         if !self.list().has(entry) {
@@ -196,18 +181,21 @@ impl<B: Backend> Segments<B> {
         }
         let next = entry.next.unwrap_or(Offset(u64::MAX));
         let place = Place::Sealed { next };
-        let open_as = |writable| {
-            if verify_index {
-                Segment::scan_files(backend, entry.base, place, writable, options)
-            } else {
-                Segment::recover(backend, entry.base, place, writable, options)
-            }
+        let open_as = |backend: &B, writable| match verify_index {
+            true => Segment::scan_files(backend, entry.base, place, writable, options),
+            false => Segment::recover(backend, entry.base, place, writable, options),
         };
         let is_final = |e: &BoxedError| e.is_would_block() || e.is_directory_unsynced();
-        // Opening also corrects a wrong index: in its file if possible, otherwise only in memory.
-        let open_files = || match open_as(may_write) {
-            Err(e) if may_write && !is_final(&e) => open_as(false),
-            opened => opened,
+        // Opening also corrects a wrong index: in its file if possible, otherwise only in memory. A failure changes at
+        // most that index, which can be rebuilt.
+        let correct = |backend: &B| open_as(backend, true).map_err(BoxedError::unchanged);
+        let open_files = || {
+            let corrected =
+                (self.status.may_write()).then(|| self.directory.write_retryable(correct));
+            match corrected {
+                Some(found) if found.as_ref().err().is_none_or(is_final) => found,
+                _ => open_as(backend, false).map_err(BoxedError::unchanged),
+            }
         };
         let found = match open_files() {
             Err(e) if matches!(*e, Error::Io { .. }) && !opened.is_empty() && !is_final(&e) => {
@@ -217,7 +205,8 @@ impl<B: Backend> Segments<B> {
             }
             found => found?,
         };
-        if let Some(last) = listed_with
+        if let Some(last) = &*last
+            && (self.status.is_read_only() || self.status.is_closed())
             && last.is_removed()?
         {
             // The log was truncated in the meantime, so the opened files may belong to a new segment of the same name.
@@ -256,10 +245,9 @@ impl<B: Backend> Segments<B> {
         self.unsealed.pop_oldest();
     }
 
-    /// Keeps sealed segments from being opened until the returned lock is dropped. Opening one may write to its index
-    /// file, which must not happen while the log is being closed.
-    pub(crate) fn block_opening(&self) -> impl Sized + '_ {
-        lock(&self.opened)
+    /// Waits for a running removal.
+    pub(crate) fn wait_for_removal(&self) {
+        drop(lock(&self.opened));
     }
 
     /// Calls `put_in_place`, which replaces a segment's files, and returns its result. Until it returns, no sealed

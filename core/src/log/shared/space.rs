@@ -101,12 +101,7 @@ impl<B: Backend> DiskSpace<B> {
     ) -> Result<(), BoxedError> {
         let had_space = writer.begin_space_check();
         // Opening may have found no space to store the source of these records.
-        let stored = self
-            .outbox
-            .lock()
-            .as_mut()
-            .map(|it| it.store(&self.directory));
-        let is_outbox = stored.transpose()?.is_some();
+        let is_outbox = self.outbox.store_if_shipped()?;
         // A quota does not show in the free space, and some backends report none. So an outbox probes after opening.
         let must_probe = is_outbox && !had_space;
         let active = writer.active();
@@ -131,12 +126,13 @@ impl<B: Backend> DiskSpace<B> {
         let mut unchecked = left.saturating_sub(index_bytes) / FREE_PART;
         if !is_prepared && (must_probe || left < MARGIN_BYTES_MAX) {
             // Let the disk decide: ext4 takes more than it reports from root, and XFS creates no file near its end.
-            let probe = |bytes| probe_space(self.directory.backend(), base, bytes);
+            let backend = self.directory.begin_write()?;
+            let probe = |bytes| probe_space(&*backend, base, bytes);
             // If other files have taken the cursor's space, a refusal would save nothing.
             if is_outbox || free >= OUTBOX_BYTES || probe(OUTBOX_BYTES).is_ok() {
                 let margin = self.margin_bytes();
                 let probed = probe((used + wanted + margin).saturating_sub(file_bytes));
-                probed.map_err(|e| Error::io("append to", self.directory.backend().name(), e))?;
+                probed.map_err(|e| Error::io("append to", backend.name(), e))?;
                 unchecked = margin / FREE_PART;
             }
         }
@@ -212,9 +208,8 @@ impl<B: Backend> DiskSpace<B> {
             return Ok(());
         }
         active.mark_full();
-        let sealed = (self.directory.sync_new_files())
-            .and_then(|()| active.files().seal_best_effort_checked());
-        self.directory.status().poison_if_failed(sealed)
+        self.directory.sync_new_files()?;
+        (self.directory).write(|_| active.files().seal_best_effort_checked())
     }
 
     /// Returns the offset below which segments can be removed, if there are any.

@@ -63,9 +63,9 @@ impl Status {
         self.has_ended.load(Acquire)
     }
 
-    /// Makes all later changes fail. Returns whether the log was closed already.
-    pub(crate) fn begin_close(&self) -> bool {
-        self.closed.swap(true, Release)
+    /// Makes all later changes fail.
+    pub(crate) fn begin_close(&self) {
+        self.closed.store(true, Release);
     }
 
     /// Tells the subscriptions that the last records are published.
@@ -83,6 +83,22 @@ impl Status {
         Ok(())
     }
 
+    /// Returns an error unless the log takes changes.
+    #[cfg_attr(not(target_os = "unknown"), inline(always))]
+    pub(crate) fn check_open(&self) -> Result<(), BoxedError> {
+        self.check_writable()?;
+        self.check_poisoned()?;
+        if self.is_closed() {
+            return Err(Error::Closed.into());
+        }
+        Ok(())
+    }
+
+    /// Returns whether the log may make a change that nobody has asked for, such as correcting an index during a read.
+    pub(crate) fn may_write(&self) -> bool {
+        !self.read_only && !self.is_poisoned() && !self.is_closed()
+    }
+
     #[inline]
     pub(crate) fn check_poisoned(&self) -> Result<(), BoxedError> {
         match self.poison.get() {
@@ -94,27 +110,12 @@ impl Status {
         }
     }
 
-    /// Poisons the log if `done` is an error. After a failed write or sync the contents of the files are unknown, so
-    /// nothing more may be appended.
-    #[inline]
-    pub(crate) fn poison_if_failed<T>(&self, done: Result<T, BoxedError>) -> Result<T, BoxedError> {
-        done.map_err(|e| self.poison_with_error(e))
-    }
-
-    /// Poisons the log if `done` is an error, unless the failed step is known to have changed nothing.
-    pub(crate) fn poison_unless_unchanged<T>(
-        &self,
-        done: Result<T, BoxedError>,
-    ) -> Result<T, BoxedError> {
-        done.map_err(|e| match e.is_unchanged() {
-            true => e,
-            false => self.poison_with_error(e),
-        })
-    }
-
+    /// Poisons the log, unless `e` only says that a step was refused because the log is closed.
     #[cold]
     pub(crate) fn poison_with_error(&self, e: BoxedError) -> BoxedError {
-        self.poison_with(e.to_string());
+        if !matches!(*e, Error::Closed) {
+            self.poison_with(e.to_string());
+        }
         e
     }
 

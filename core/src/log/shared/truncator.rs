@@ -5,7 +5,7 @@ mod copy;
 use std::sync::{Arc, TryLockError};
 
 use super::{
-    commit::{GroupCommit, Leader},
+    commit::GroupCommit,
     directory::Directory,
     outbox::Outbox,
     recover::keep_sealed,
@@ -128,8 +128,7 @@ impl<B: Backend> Truncator<B> {
         self.segments.close_first(&list, count);
         // A failure must poison the log: the next removal would skip the remaining files, and leave a hole.
         let bases = list.bases()[..count].iter().copied();
-        self.status
-            .poison_if_failed(remove_files(self.directory.backend(), bases))
+        self.directory.write(|backend| remove_files(backend, bases))
     }
 
     pub(crate) fn truncate_after(&self, offset: Offset) -> Result<(), BoxedError> {
@@ -159,11 +158,13 @@ impl<B: Backend> Truncator<B> {
             Some(_) => Some(self.segments.open(last)?.next_offset()),
             None => None,
         };
-        let copy = self.copy_for_cut(&mut writer, &list, kept)?;
-        require_unheld(self.directory.backend(), &list.bases()[untouched..])?;
-        let truncated = self.truncate_to(&mut writer, &list, next, gap, ends_at, copy);
-        self.status
-            .poison_if_failed(truncated.and_then(|()| self.outbox.renew_source(next)))
+        let backend = self.directory.begin_write()?;
+        let copy = self.copy_for_cut(&backend, &mut writer, &list, kept)?;
+        require_unheld(&*backend, &list.bases()[untouched..])?;
+        self.directory.write(|_| {
+            self.truncate_to(&mut writer, &list, next, gap, ends_at, copy)?;
+            self.outbox.renew_source(next)
+        })
     }
 
     fn truncate_to(
@@ -175,7 +176,7 @@ impl<B: Backend> Truncator<B> {
         ends_at: Option<Offset>,
         copy: Option<CutCopy<'_, B>>,
     ) -> Result<(), BoxedError> {
-        let (backend, options) = (self.directory.backend(), self.directory.options());
+        let (backend, options) = (&*self.directory.begin_write()?, self.directory.options());
         copy.as_ref().map_or(Ok(()), CutCopy::free_spare)?;
         writer.active().files().seal_best_effort_checked()?;
         let kept = gap.map_or(next, |gap| gap.first);
@@ -249,8 +250,8 @@ impl<B: Backend> Truncator<B> {
         if segment.next_offset() < next {
             // The gap may still be waiting for its sync, and cannot be read until then.
             self.directory.sync_new_files()?;
-            self.status
-                .poison_unless_unchanged(segment.sync(end, true))?;
+            self.directory
+                .write_retryable(|_| segment.sync(end, true))?;
             self.commit.set_durable(end);
             self.segments.publish(segment, end);
         }
@@ -280,20 +281,16 @@ impl<B: Backend> Truncator<B> {
         let mut writer = self.writer.lock()?;
         self.writer.flush_for_removal(&mut writer)?;
         require_unheld(self.directory.backend(), self.segments.list().bases())?;
-        let reset = self.replace_all_segments(&leader, &mut writer);
-        self.status.poison_if_failed(reset.and_then(|()| {
-            self.outbox
-                .renew_source(self.directory.options().initial_offset)
-        }))
+        // Seal the segments that are not sealed yet. Otherwise a crash could leave a torn segment with others after it.
+        leader.seal_all()?;
+        (self.directory).write(|backend| self.replace_all_segments(backend, &mut writer))
     }
 
     fn replace_all_segments(
         &self,
-        leader: &Leader<'_, B>,
+        backend: &B,
         writer: &mut WriterState<B>,
     ) -> Result<(), BoxedError> {
-        // Seal the segments that are not sealed yet. Otherwise a crash could leave a torn segment with others after it.
-        leader.seal_all()?;
         let first = self.directory.options().initial_offset;
         let closed = self.segments.close_sealed();
         let list = self.segments.list_owned();
@@ -301,14 +298,14 @@ impl<B: Backend> Truncator<B> {
         list.hide_from(Offset(0));
         let lowest = list.lowest();
         let others = list.entries()[1..].iter().rev();
-        remove_files(self.directory.backend(), others.map(|entry| entry.base))?;
+        remove_files(backend, others.map(|entry| entry.base))?;
         // Remove only the store for now. An index without a store signals to readers that a reset is in progress.
-        remove_store(self.directory.backend(), lowest)?;
+        remove_store(backend, lowest)?;
         self.commit.set_durable(first);
-        let active = Segment::create(self.directory.backend(), first, self.directory.options())?;
-        sync_directory(self.directory.backend())?;
+        let active = Segment::create(backend, first, self.directory.options())?;
+        sync_directory(backend)?;
         if lowest != first {
-            remove_index(self.directory.backend(), lowest)?;
+            remove_index(backend, lowest)?;
         }
         self.segments
             .set_list(SegmentList::new(&[], active.files())?);
@@ -316,7 +313,7 @@ impl<B: Backend> Truncator<B> {
         writer.replace_after_removal(active);
         drop(closed);
         self.outbox.reset_cursor(first);
-        Ok(())
+        self.outbox.renew_source(first)
     }
 }
 

@@ -5,7 +5,10 @@ mod timestamps;
 use std::{io, sync::Arc, time::Duration};
 
 use super::{
-    directory::Directory, producer_table::ProducerTable, segments::Segments, status::Status,
+    directory::Directory,
+    producer_table::ProducerTable,
+    segments::{Segments, UNSEALED_MAX},
+    status::Status,
     subscribers::Postponed,
 };
 use crate::{
@@ -14,7 +17,10 @@ use crate::{
     segment::{Place, Segment, SegmentFiles},
     sync::{
         Mutex, MutexGuard,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{AcqRel, Relaxed},
+        },
         lock,
     },
 };
@@ -36,6 +42,8 @@ pub(crate) struct Writer<B: Backend> {
     state: Mutex<WriterState<B>>,
     /// The offset after the last appended record, for threads that watch for a pause in the appends.
     appended: AtomicU64,
+    /// Whether retention has yet to be enforced since a segment ended.
+    is_retention_due: AtomicBool,
     segments: Arc<Segments<B>>,
     directory: Arc<Directory<B>>,
     status: Arc<Status>,
@@ -46,6 +54,7 @@ impl<B: Backend> Writer<B> {
         Self {
             state: Mutex::new(WriterState::new(active)),
             appended: 0.into(),
+            is_retention_due: false.into(),
             segments: Arc::clone(segments),
             directory: Arc::clone(segments.directory()),
             status: Arc::clone(segments.directory().status()),
@@ -63,13 +72,8 @@ impl<B: Backend> Writer<B> {
     /// Locks the writer. Fails if the log is read-only, poisoned or closed.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
     pub(crate) fn lock(&self) -> Result<WriterGuard<'_, B>, BoxedError> {
-        let status = &*self.status;
-        status.check_writable()?;
         let writer = self.lock_unchecked();
-        status.check_poisoned()?;
-        if status.is_closed() {
-            return Err(Error::Closed.into());
-        }
+        self.status.check_open()?;
         Ok(writer)
     }
 
@@ -138,47 +142,56 @@ impl<B: Backend> Writer<B> {
         e
     }
 
-    /// Begins the next segment. A failure poisons the log, unless the next append can simply try again.
-    pub(crate) fn roll(&self, writer: &mut WriterState<B>) -> Result<(), BoxedError> {
-        match self.roll_past(writer, None) {
-            Err(e) if e.is_unchanged() => {
-                // Poison the log after all if its directory was moved or replaced, because a retry cannot succeed.
-                self.status
-                    .poison_if_failed(writer.active.files().check_in_place())?;
-                writer.distrust_free_space();
-                Err(e)
-            }
-            rolled => self.status.poison_if_failed(rolled),
-        }
-    }
-
-    /// Begins the next segment. The old one is sealed later. If `gap` is given, the next segment begins after it: the
-    /// caller has already created a segment that holds only this gap.
-    pub(crate) fn roll_past(
+    /// Ends the active segment and begins the next one, whatever the reason. The old segment is sealed later. Call
+    /// `Scheduler::after_roll` once the writer is unlocked.
+    ///
+    /// If `gap` is given, the caller has created a segment that holds only this gap, and the next one begins after it.
+    /// Returns `false` and changes nothing if too many segments are unsealed, because recovery scans only a limited
+    /// number. A failure poisons the log, unless the next append can simply try again.
+    pub(crate) fn roll(
         &self,
         writer: &mut WriterState<B>,
         gap: Option<Gap>,
-    ) -> Result<(), BoxedError> {
+    ) -> Result<bool, BoxedError> {
+        if self.segments.unsealed().count() >= UNSEALED_MAX {
+            return Ok(false);
+        }
         let base = gap.map_or(writer.active.next_offset(), |gap| gap.next());
-        writer.active.flush_buffer()?;
-        let mut next = self.directory.create_files(|| {
-            Segment::create(self.directory.backend(), base, self.directory.options())
+        let (next, list) = self.directory.write_retryable(|backend| {
+            let create = || Segment::create(backend, base, self.directory.options());
+            let flushed = writer.active.flush_buffer();
+            let mut next = match flushed.and_then(|()| self.directory.create_files(create)) {
+                Err(e) if e.is_unchanged() => {
+                    // A retry cannot succeed if the directory was moved or replaced.
+                    writer.active.files().check_in_place()?;
+                    writer.distrust_free_space();
+                    return Err(e);
+                }
+                created => created?,
+            };
+            next.advance_timestamp(writer.active.timestamp_ms_min());
+            let list = (self.segments.list()).rolled(gap.map(|gap| gap.last), next.files())?;
+            Ok((next, list))
         })?;
-        next.advance_timestamp(writer.active.timestamp_ms_min());
-        let list = self.segments.list();
-        let rolled = list.rolled(gap.map(|gap| gap.last), next.files())?;
         // Publish all records of the old segment first. Once a later segment is in the list, unpublished records before
         // it would look like missing ones.
         writer.active.files().publish(writer.active.next_offset());
         let old = writer.replace(next);
         // A late worker must not give the old segment the space that the next append finds free.
         old.files().stop_preallocation();
-        // Replace the list before the old segment can be sealed. Sealing closes the segment's files in the current
-        // list, which must never happen to the active segment.
-        self.segments.set_list(rolled);
+        (self.segments.unsealed()).push(&old, || self.segments.set_list(list));
+        self.set_retention_due(true);
         self.status.subscribers().wake();
-        self.segments.unsealed().push(&old);
-        Ok(())
+        Ok(true)
+    }
+
+    pub(crate) fn is_retention_due(&self) -> bool {
+        self.is_retention_due.load(Relaxed)
+    }
+
+    pub(crate) fn set_retention_due(&self, is_due: bool) {
+        // Whoever clears the flag must see the list of the roll that has set it.
+        self.is_retention_due.swap(is_due, AcqRel);
     }
 
     /// Returns the log's next offset, as the target for a sync.
@@ -202,13 +215,8 @@ impl<B: Backend> Writer<B> {
 
     /// Writes the buffered records. A lack of space leaves them in the buffer, and does not poison the log.
     pub(crate) fn flush_for_removal(&self, writer: &mut WriterState<B>) -> Result<(), BoxedError> {
-        let written = writer.active().flush_buffer();
-        written.map_err(|e| match e.is_unchanged() {
-            true => self
-                .directory
-                .with_bytes_needed(e, writer.active().buffered_bytes()),
-            false => self.status.poison_with_error(e),
-        })
+        let written = (self.directory).write_retryable(|_| writer.active.flush_buffer());
+        written.map_err(|e| (self.directory).with_bytes_needed(e, writer.active.buffered_bytes()))
     }
 
     /// Rebuilds the index of the active segment, unless it is already verified. The caller has locked the writer.
@@ -220,14 +228,11 @@ impl<B: Backend> Writer<B> {
         if active.files().is_index_verified() {
             return Ok(Arc::clone(active.files()));
         }
-        let can_write = !self.status.is_read_only() && !self.status.is_closed();
-        if can_write && self.status.is_poisoned() {
+        let verified = if self.status.may_write() {
+            (self.directory).write_retryable(|backend| active.verify_index(backend))?
+        } else if !self.status.is_read_only() && !self.status.is_closed() {
             // Do not scan a poisoned log. The scan would find records whose sync failed, which readers must not see.
             return Ok(Arc::clone(active.files()));
-        }
-        let verified = if can_write {
-            let verified = active.verify_index(self.directory.backend());
-            self.status.poison_unless_unchanged(verified)?
         } else {
             let next = active.files().next_offset();
             let (backend, options) = (self.directory.backend(), self.directory.options());

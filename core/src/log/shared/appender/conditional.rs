@@ -186,10 +186,9 @@ impl<B: Backend> Appender<B> {
         let (_wakes, mut writer) = (Postponed::begin(), writer);
         let segment = Arc::clone(writer.active().files());
         // Check under the lock. Afterwards the log itself may replace or remove the segment.
-        self.status.poison_if_failed(segment.check_in_place())?;
+        self.directory.write(|_| segment.check_in_place())?;
         if durability == Durability::Written {
-            self.status
-                .poison_unless_unchanged(writer.active().flush_buffer())?;
+            (self.directory).write_retryable(|_| writer.active().flush_buffer())?;
         }
         drop(writer);
         // Unpublished records are waiting for their sync, and readers must not see them before it.

@@ -5,12 +5,7 @@ use crate::{
     AppendOptions, Backend, Durability, Error, Frame, Gap, GapCause, Offset, Result,
     error::BoxedError,
     format::GAP_FRAME_BYTES_MAX,
-    log::shared::{
-        commit::Leader,
-        subscribers::Postponed,
-        truncator::is_wide,
-        writer::{WriterGuard, WriterState},
-    },
+    log::shared::{subscribers::Postponed, truncator::is_wide, writer::WriterGuard},
     segment::{Segment, create_gap_segment},
 };
 
@@ -66,20 +61,21 @@ impl<B: Backend> Appender<B> {
         }
         writer.forget_producers();
         let active = writer.active();
-        for frame in frames {
-            let next = frame.offsets().end;
-            let appended = active.append_encoded(&frame.bytes(), next, Durability::Buffered, false);
-            self.status.poison_if_failed(appended)?;
-            if let Frame::Record(record) = frame {
-                active.advance_timestamp(record.latest_ms().unwrap_or(0));
+        self.directory.write(|_| {
+            for frame in frames {
+                let next = frame.offsets().end;
+                active.append_encoded(&frame.bytes(), next, Durability::Buffered, false)?;
+                if let Frame::Record(record) = frame {
+                    active.advance_timestamp(record.latest_ms().unwrap_or(0));
+                }
             }
-        }
+            Ok(())
+        })?;
         self.wait_for_durability(writer, start..end, bytes, Durability::Buffered)?;
         Ok(())
     }
 
     pub(crate) fn skip_to(&self, next: Offset, cause: GapCause) -> Result<(), BoxedError> {
-        self.status.check_writable()?;
         let _wakes = Postponed::begin();
         loop {
             let mut writer = self.writer.lock()?;
@@ -89,6 +85,7 @@ impl<B: Backend> Appender<B> {
             if is_wide(gap, self.directory.options()) {
                 drop(writer);
                 if self.skip_far(next, cause)? {
+                    self.scheduler.catch_up();
                     return Ok(());
                 }
                 continue;
@@ -105,11 +102,10 @@ impl<B: Backend> Appender<B> {
         let durability = self.directory.options().durability;
         let mapped = writer.may_map();
         let before = writer.active().store_bytes();
-        let appended =
-            writer
-                .active()
-                .append_encoded(&gap.to_frame(), gap.next(), durability, mapped);
-        let offsets = self.status.poison_if_failed(appended)?;
+        let append = |_: &B| {
+            (writer.active()).append_encoded(&gap.to_frame(), gap.next(), durability, mapped)
+        };
+        let offsets = self.directory.write(append)?;
         let bytes = writer.active().store_bytes() - before;
         self.wait_for_durability(writer, offsets, bytes, durability)
             .map(drop)
@@ -124,25 +120,15 @@ impl<B: Backend> Appender<B> {
         let Some(gap) = gap.filter(|&gap| is_wide(gap, self.directory.options())) else {
             return Ok(false);
         };
-        let skipped = self.write_gap_segment(&leader, &mut writer, gap);
-        self.status.poison_if_failed(skipped).map(|()| true)
-    }
-
-    /// Writes a segment that holds only `gap`, and begins the next segment. Seals all earlier segments first: the gap's
-    /// segment is created with a non-empty index, which recovery takes as proof that they were sealed.
-    fn write_gap_segment(
-        &self,
-        leader: &Leader<'_, B>,
-        writer: &mut WriterState<B>,
-        gap: Gap,
-    ) -> Result<(), BoxedError> {
-        writer.active().flush_buffer()?;
-        leader.seal_all()?;
-        writer.active().seal()?;
-        create_gap_segment(self.directory.backend(), gap)?;
-        self.writer.roll_past(writer, Some(gap))?;
+        // The gap's segment is created with a non-empty index, which recovery takes as proof that all earlier segments
+        // were sealed.
+        leader.seal_with_active(&mut writer)?;
+        self.directory.write(|backend| {
+            create_gap_segment(backend, gap)?;
+            self.writer.roll(&mut writer, Some(gap))
+        })?;
         self.commit.set_durable(gap.next());
-        Ok(())
+        Ok(true)
     }
 }
 

@@ -27,15 +27,16 @@ impl<B: Backend> GroupCommit<B> {
             return Ok(None);
         }
         let leader = self.lead();
-        let (segment, next, store_end) = match leader.prepare_sync() {
-            Err(e) if e.needs_space() => return Ok(None),
-            prepared => self.status.poison_if_failed(prepared)?,
-        };
-        Ok(Some(ExternalSync {
-            segment,
-            next,
-            store_end,
-        }))
+        self.directory.write(|_| match leader.prepare_sync() {
+            Err(e) if e.needs_space() => Ok(None),
+            prepared => prepared.map(|(segment, next, store_end)| {
+                Some(ExternalSync {
+                    segment,
+                    next,
+                    store_end,
+                })
+            }),
+        })
     }
 
     /// Does all that follows the sync of the store. Returns `None` if the caller must make an ordinary sync instead.
@@ -51,16 +52,18 @@ impl<B: Backend> GroupCommit<B> {
         } = sync;
         let leader = self.lead();
         let mut writer = self.writer.lock()?;
-        let noted = segment.note_store_sync(store_end, outcome);
-        self.status.poison_if_failed(noted)?;
+        (self.directory).write(|_| segment.note_store_sync(store_end, outcome))?;
         // After a truncation, the offsets below `next` may belong to records that this sync has not covered.
         if !Arc::ptr_eq(writer.active().files(), &segment) {
             return Ok(None);
         }
         drop(writer);
-        match leader.confirm_sync(&segment, next, false) {
-            Err(e) if e.needs_space() => return Ok(None),
-            confirmed => self.status.poison_if_failed(confirmed)?,
+        let confirm = |_: &B| match leader.confirm_sync(&segment, next, false) {
+            Err(e) if e.needs_space() => Ok(false),
+            confirmed => confirmed.map(|()| true),
+        };
+        if !self.directory.write(confirm)? {
+            return Ok(None);
         }
         let counts = leader.end(|state| state.count_sync(segment.base(), store_end));
         Ok(Some(CompletedSync {

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{Receipt, SourceId};
 use crate::{
     Access, Backend, BackendFile, Clock, Error, Offset, ProducerLast, Result, error::BoxedError,
-    log::shared::directory::Directory, sync::thread::ThreadId,
+    segment::sync_directory, sync::thread::ThreadId,
 };
 
 pub(crate) const OUTBOX_FILE: &str = "proglog.outbox";
@@ -144,14 +144,10 @@ impl OutboxState {
         self.cursor
     }
 
-    /// Begins a new source at the end of the log, which holds these offsets, and stores the change.
-    pub(crate) fn renew<B: Backend>(
-        &mut self,
-        directory: &Directory<B>,
-        held: Range<Offset>,
-    ) -> Result<(), BoxedError> {
+    /// Begins a new source at the end of the log, which holds these offsets.
+    pub(crate) fn renew(&mut self, held: Range<Offset>, clock: Clock) {
         self.removals += 1;
-        let (sources, clock) = (&mut self.sources, directory.options().clock);
+        let sources = &mut self.sources;
         self.cursor = self.cursor.min(held.end);
         sources.retain(|it| it.0 < held.end);
         sources.push((held.end, new_source(clock)));
@@ -166,21 +162,24 @@ impl OutboxState {
                 sources[SOURCES_MAX - 1].1 = new_source(clock);
             }
         }
-        // Write both slots, so that damage to one cannot bring back a source that has ended.
-        self.write(directory)?;
-        self.write(directory)
+    }
+
+    /// Writes both slots, so that damage to one cannot bring back a source that has ended.
+    pub(crate) fn store_twice<B: Backend>(&mut self, backend: &B) -> Result<(), BoxedError> {
+        self.write(backend)?;
+        self.write(backend)
     }
 
     /// Makes the state durable, unless it is unchanged.
-    pub(crate) fn store<B: Backend>(&mut self, directory: &Directory<B>) -> Result<(), BoxedError> {
+    pub(crate) fn store<B: Backend>(&mut self, backend: &B) -> Result<(), BoxedError> {
         while self.writes < 2 || self.stored != self.encode() {
-            self.write(directory)?;
+            self.write(backend)?;
         }
         Ok(())
     }
 
-    fn write<B: Backend>(&mut self, directory: &Directory<B>) -> Result<(), BoxedError> {
-        let (backend, state) = (directory.backend(), self.encode());
+    fn write<B: Backend>(&mut self, backend: &B) -> Result<(), BoxedError> {
+        let state = self.encode();
         let mut slot = vec![0; CHECKSUM_BYTES];
         slot.put_u64(self.writes + 1);
         slot.put_slice(&state);
@@ -195,7 +194,7 @@ impl OutboxState {
         written.map_err(|e| failed("write", backend, e))?;
         file.sync().map_err(|e| failed("sync", backend, e))?;
         if self.is_name_unsynced {
-            directory.sync()?;
+            sync_directory(backend)?;
             self.is_name_unsynced = false;
         }
         self.writes += 1;
@@ -304,5 +303,6 @@ fn failed<B: Backend>(action: &'static str, backend: &B, e: io::Error) -> BoxedE
         }
         _ => e,
     };
-    Error::io(action, format!("{}/{OUTBOX_FILE}", backend.name()), e)
+    // The other slot is intact, so the write can be repeated.
+    Error::io(action, format!("{}/{OUTBOX_FILE}", backend.name()), e).unchanged()
 }

@@ -36,11 +36,13 @@ impl<B: Backend> UnsealedSegments<B> {
         }
     }
 
-    /// Queues a segment for sealing. It must take no more appends.
-    pub(crate) fn push(&self, segment: &Segment<B>) {
+    /// Queues a segment that takes no more appends, and calls `replace_list`, in one step. So no thread takes the
+    /// segment for sealed because it is listed as full, or seals it while it is listed as active.
+    pub(crate) fn push(&self, segment: &Segment<B>, replace_list: impl FnOnce()) {
         let mut queue = lock(&self.queue);
         queue.push_back((Arc::clone(segment.files()), segment.next_offset()));
         self.count.store(queue.len(), Release);
+        replace_list();
     }
 
     pub(crate) fn oldest(&self) -> Option<Unsealed<B>> {

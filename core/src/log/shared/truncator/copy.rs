@@ -21,12 +21,13 @@ const CUT_SPARE_BYTES: u64 = 16 << 10;
 impl<B: Backend> Truncator<B> {
     /// Copies the part of a store that stays if the log is cut at `kept`, and reserves the space for the rest of the
     /// cut. Returns `None` if the cut copies nothing, or only after it has freed enough space itself.
-    pub(super) fn copy_for_cut(
+    pub(super) fn copy_for_cut<'a>(
         &self,
+        backend: &'a B,
         writer: &mut WriterState<B>,
         list: &SegmentList<B>,
         kept: Offset,
-    ) -> Result<Option<CutCopy<'_, B>>, BoxedError> {
+    ) -> Result<Option<CutCopy<'a, B>>, BoxedError> {
         let entries = list.entries();
         let at = entries[1..].partition_point(|it| it.base < kept);
         let (entry, removed) = (&entries[at], &entries[at + 1..]);
@@ -50,9 +51,11 @@ impl<B: Backend> Truncator<B> {
             .min(2 * self.directory.options().index_entries_max());
         let spare_bytes = entries * ENTRY_BYTES + CUT_SPARE_BYTES;
         let needed = store_bytes + spare_bytes;
+        let mut release_preallocated =
+            || (self.directory).write(|_| writer.active().release_preallocated());
         loop {
-            match CutCopy::make(self.directory.backend(), base, store_bytes, spare_bytes) {
-                Err(e) if e.is_disk_full() && self.release_preallocated(writer)? => {}
+            match CutCopy::make(backend, base, store_bytes, spare_bytes) {
+                Err(e) if e.is_disk_full() && release_preallocated()? => {}
                 Err(e) if e.is_disk_full() && self.frees(removed, needed) => {
                     return Ok(None);
                 }
@@ -73,10 +76,5 @@ impl<B: Backend> Truncator<B> {
         };
         let sealed = removed.iter().filter(|it| it.next.is_some());
         sealed.map(|it| freed_by(it).unwrap_or(0)).sum::<u64>() >= bytes
-    }
-
-    fn release_preallocated(&self, writer: &mut WriterState<B>) -> Result<bool, BoxedError> {
-        self.status
-            .poison_if_failed(writer.active().release_preallocated())
     }
 }
