@@ -5,6 +5,11 @@
 //! does, runs there as a single step, and must not use this module while it holds a lock.
 
 pub(crate) mod atomic_arc;
+#[cfg_attr(
+    target_family = "wasm",
+    allow(unreachable_pub, reason = "only native programs use it")
+)]
+pub(crate) mod process;
 #[cfg(all(test, shuttle))]
 pub(crate) mod simulated;
 

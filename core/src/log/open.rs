@@ -25,6 +25,10 @@ impl Log<FsBackend> {
     ///
     /// A relative path is resolved once, so the process may change its working directory afterwards.
     ///
+    /// After a `fork`, only one of the two processes may change the log. A child that closes or drops the log leaves its
+    /// files and its lock alone, unless it has appended or removed records. If the child takes over, as a daemon does,
+    /// fork while no other thread uses the log, and let the parent exit without closing or dropping it.
+    ///
     /// A log that was closed opens without a scan. After an unclean stop, opening may have to scan the last segment,
     /// and the segments before it that were not sealed yet.
     ///

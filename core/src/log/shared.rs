@@ -182,7 +182,8 @@ impl<B: Backend> Shared<B> {
 
     /// Seals the last segment and releases the directory for another writer. Reads may continue.
     pub(super) fn close(&self) -> Result<(), BoxedError> {
-        if self.status.is_read_only() {
+        // A forked child must not trim or unlock its parent's files, nor wait for the threads that the fork has lost.
+        if self.status.is_read_only() || !self.status.owner().is_current() {
             self.status.begin_close();
             self.status.finish_close();
             return Ok(());

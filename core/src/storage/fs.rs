@@ -431,10 +431,8 @@ impl Backend for FsBackend {
     }
 
     fn release(&self) {
-        self.lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let mut lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        lock.take().map(DirectoryLock::release).unwrap_or_default();
     }
 
     fn remove_directory(&self) -> io::Result<()> {

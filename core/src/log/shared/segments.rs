@@ -309,6 +309,7 @@ impl<B: Backend> Segments<B> {
     }
 
     fn begin_removal(&self) -> Removal<'_, B> {
+        self.status.owner().claim();
         let (opened, removals) = (lock(&self.opened), &*self.removals);
         removals.0.fetch_add(1, AcqRel);
         Removal { opened, removals }

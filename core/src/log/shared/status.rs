@@ -12,12 +12,15 @@ use crate::{
             AtomicBool,
             Ordering::{Acquire, Release},
         },
+        process::OwningProcess,
     },
 };
 
 /// Whether a log is read-only, poisoned or closed. Poisoning and the end of a close wake the subscriptions.
 pub(crate) struct Status {
     read_only: bool,
+    /// The process that has opened the log, or a forked child that has since appended or removed records.
+    owner: OwningProcess,
     /// The error that poisoned the log, if any. After it, the contents of the files are unknown, so the log refuses
     /// every change until it is opened again. Published records can still be read.
     poison: OnceLock<String>,
@@ -31,6 +34,7 @@ impl Status {
     pub(crate) fn new(read_only: bool) -> Self {
         Self {
             read_only,
+            owner: OwningProcess::default(),
             poison: OnceLock::new(),
             closed: false.into(),
             has_ended: false.into(),
@@ -46,6 +50,11 @@ impl Status {
     #[inline]
     pub(crate) fn is_read_only(&self) -> bool {
         self.read_only
+    }
+
+    #[inline]
+    pub(crate) fn owner(&self) -> &OwningProcess {
+        &self.owner
     }
 
     #[inline]
@@ -96,7 +105,7 @@ impl Status {
 
     /// Returns whether the log may make a change that nobody has asked for, such as correcting an index during a read.
     pub(crate) fn may_write(&self) -> bool {
-        !self.read_only && !self.is_poisoned() && !self.is_closed()
+        !self.read_only && !self.is_poisoned() && !self.is_closed() && self.owner.is_current()
     }
 
     #[inline]

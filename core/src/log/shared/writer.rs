@@ -111,6 +111,7 @@ impl<B: Backend> Writer<B> {
     /// Counts an append of `bytes` bytes, whose records end at the offset `end`.
     #[inline]
     pub(crate) fn count_append(&self, writer: &mut WriterState<B>, end: Offset, bytes: u64) {
+        self.status.owner().claim();
         self.appended.store(end.0, Relaxed);
         if let Some(unsynced) = &mut writer.unsynced_bytes {
             *unsynced += bytes;
@@ -156,6 +157,7 @@ impl<B: Backend> Writer<B> {
         if self.segments.unsealed().count() >= UNSEALED_MAX {
             return Ok(false);
         }
+        self.status.owner().claim();
         let base = gap.map_or(writer.active.next_offset(), |gap| gap.next());
         let (next, list) = self.directory.write_retryable(|backend| {
             let create = || Segment::create(backend, base, self.directory.options());
@@ -231,7 +233,7 @@ impl<B: Backend> Writer<B> {
         let verified = if self.status.may_write() {
             (self.directory).write_retryable(|backend| active.verify_index(backend))?
         } else if !self.status.is_read_only() && !self.status.is_closed() {
-            // Do not scan a poisoned log. The scan would find records whose sync failed, which readers must not see.
+            // A scan would find records that readers must not see: those whose sync failed, or a parent process's.
             return Ok(Arc::clone(active.files()));
         } else {
             let next = active.files().next_offset();

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use super::system::Lock;
-use crate::{Error, Result, storage::fs::show};
+use crate::{Error, Result, storage::fs::show, sync::process::OwningProcess};
 
 /// The advisory lock of a log's directory. The operating system releases it when this value is dropped or when the
-/// process ends, however it ends.
+/// process ends, however it ends. A forked child shares the lock, and cannot release it for its parent by dropping it.
 ///
 /// The lock is an `flock` on the directory itself. On a shared file system (NFS, SMB, 9p, FUSE) other machines do not
 /// see it, so a byte-range lock is also taken on the file `proglog.lock`, which stays in the directory. On Linux, that
@@ -19,6 +19,7 @@ use crate::{Error, Result, storage::fs::show};
 #[derive(Debug)]
 pub struct DirectoryLock {
     lock: Lock,
+    process: OwningProcess,
 }
 
 impl DirectoryLock {
@@ -39,7 +40,7 @@ impl DirectoryLock {
         };
         let opened = Lock::open(directory).map_err(|e| failed("open directory", e))?;
         let lock = Lock::take(directory, opened).map_err(|e| failed("lock", e))?;
-        let this = Self { lock };
+        let this = Self::new(lock);
         // Check for a journal after locking. A server creates its journal and then tests the lock, so at least one of
         // the two processes notices the other.
         match super::server_directory::has_foreign_journal(directory) {
@@ -61,7 +62,17 @@ impl DirectoryLock {
         let lock = Lock::take(directory).ok_or_else(|| Error::Locked {
             directory: show(directory),
         })?;
-        Ok(Self { lock })
+        Ok(Self::new(lock))
+    }
+
+    fn new(lock: Lock) -> Self {
+        let process = OwningProcess::default();
+        Self { lock, process }
+    }
+
+    /// Releases the lock, also for the processes that share it.
+    pub(super) fn release(self) {
+        self.process.claim();
     }
 
     /// Returns whether the lock is known to keep out writers on other machines and mounts too.
@@ -72,6 +83,8 @@ impl DirectoryLock {
 
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
-        self.lock.release();
+        if self.process.is_current() {
+            self.lock.release();
+        }
     }
 }

@@ -24,7 +24,8 @@ pub(crate) use self::wasi::*;
 #[cfg(windows)]
 pub use self::windows::*;
 #[cfg(not(target_family = "wasm"))]
-pub use self::{
+pub use {
+    crate::sync::process::OwningProcess,
     address_space::{AddressShare, address_bytes},
     current::{current_names, current_path},
 };

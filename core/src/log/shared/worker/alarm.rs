@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::Worker;
-use crate::sync::{Condvar, Instant, Mutex, lock, thread};
+use crate::sync::{Condvar, Instant, Mutex, lock, process::OwningProcess, thread};
 
 /// The pause after a worker's thread could not be started.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -17,7 +17,7 @@ crate::sync::statics! {
     static ALARMS: Mutex<Alarms> = Mutex::new(Alarms {
         workers: BTreeMap::new(),
         count: 0,
-        has_thread: false,
+        ringing_in: None,
     });
     static CHANGED: Condvar = Condvar::new();
 }
@@ -25,7 +25,8 @@ crate::sync::statics! {
 struct Alarms {
     workers: BTreeMap<Key, Wake>,
     count: u64,
-    has_thread: bool,
+    /// The process in which the thread runs, if it does.
+    ringing_in: Option<OwningProcess>,
 }
 
 /// Wakes a worker. Returns `false` if that must be tried again.
@@ -45,12 +46,14 @@ impl Alarm {
         let wake = Box::new(move || worker.upgrade().is_none_or(wake));
         let mut alarms = lock(&ALARMS);
         let key = (Instant::now().checked_add(wait)?, alarms.count);
-        if !alarms.has_thread {
+        if !(alarms.ringing_in.as_ref()).is_some_and(OwningProcess::is_current) {
+            // In a forked child, these alarms belong to the parent's logs.
+            alarms.workers.clear();
             thread::Builder::new()
                 .name("proglog-alarm".to_owned())
                 .spawn(ring)
                 .ok()?;
-            alarms.has_thread = true;
+            alarms.ringing_in = Some(OwningProcess::default());
         }
         alarms.count += 1;
         alarms.workers.insert(key, wake);
@@ -84,5 +87,5 @@ fn ring() {
         }
         locked = lock(&ALARMS);
     }
-    locked.has_thread = false;
+    locked.ringing_in = None;
 }
