@@ -75,7 +75,7 @@ impl<B: Backend> Log<B> {
                 (None, _) => return Ok(shipping.end()?),
             };
             let Delivery::Stored(last) = destination.deliver(&shipment)? else {
-                return Err(shipping.rewind()?.into());
+                return Err(shipping.rewind().into());
             };
             is_confirmed = true;
             if let Some(Pending {
@@ -242,7 +242,8 @@ impl<'a, B: Backend> Shipping<'a, B> {
                     }));
                 }
                 Err(e @ Error::OffsetOutOfRange { lowest, .. }) => {
-                    shared.outbox.update(|it| it.skip_to(lowest))?;
+                    // Report the loss even if the cursor cannot be stored, because it has moved in memory.
+                    let _ = shared.outbox.update(|it| it.skip_to(lowest));
                     return Err(e);
                 }
                 Err(e) => return Err(e),
@@ -308,11 +309,14 @@ impl<'a, B: Backend> Shipping<'a, B> {
         Ok(self.log.shared.space.trim_delivered()?)
     }
 
-    /// Moves the cursor back as far as possible. Returns the error that reports it.
-    fn rewind(&self) -> Result<Error> {
-        let lowest = self.log.lowest_offset();
-        let from = self.log.shared.outbox.update(|it| it.rewind(lowest))?;
-        Ok(Error::DestinationLost { from })
+    /// Moves the cursor back as far as possible. Returns the error that reports it, even if the cursor cannot be stored.
+    fn rewind(&self) -> Error {
+        let (lowest, mut from) = (self.log.lowest_offset(), None);
+        let stored = (self.log.shared.outbox).update(|it| *from.insert(it.rewind(lowest)));
+        match stored.or_else(|e| from.ok_or(e)) {
+            Ok(from) => Error::DestinationLost { from },
+            Err(e) => e.into(),
+        }
     }
 
     /// Returns the number of delivered records.

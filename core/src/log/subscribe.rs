@@ -167,11 +167,12 @@ impl<B: Backend> Subscription<B> {
         self.next
     }
 
-    /// Continues at another offset, even if an error has ended the subscription.
+    /// Continues at another offset, even if an error has ended the subscription. Seeking to
+    /// [`Subscription::offset`] keeps an [`Error::Truncated`] that has not been returned yet.
     pub fn seek(&mut self, to: Offset) {
         self.chunk = None;
         // A pending notice applied to the old offset. But a caller that follows one truncation must learn of the next.
-        if self.truncated_to.take().is_none_or(|next| to > next) {
+        if self.truncated_to.take().is_none_or(|next| to > next) && to != self.next {
             self.truncation.take();
         }
         // Polls have ignored rewrites of the segments behind the subscription.

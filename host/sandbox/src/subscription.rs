@@ -158,7 +158,7 @@ impl Subscription for WasmSubscription<'_> {
 
     fn seek(&mut self, to: Offset) {
         // A pending notice applied to the old offset. But a caller that follows one truncation must learn of the next.
-        if self.truncated_to.take().is_none_or(|next| to > next) {
+        if self.truncated_to.take().is_none_or(|next| to > next) && to != self.offset() {
             self.take_truncation();
         }
         self.cursor.seek(to);

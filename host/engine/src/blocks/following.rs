@@ -79,6 +79,7 @@ impl<'a, F: Fn() -> Result<bool>> Following<'a, F> {
             match self.log.read(last.offset()) {
                 Ok(now) if now.frame() != last.frame() => {
                     let (offset, next) = (self.next, last.offset());
+                    self.last = None;
                     return Err(proglog::Error::Truncated { offset, next }.into());
                 }
                 Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
@@ -127,7 +128,8 @@ impl<F: Fn() -> Result<bool>> Subscription for Following<'_, F> {
     }
 
     fn seek(&mut self, to: Offset) {
-        self.last = None;
+        // The last record shows a truncation, which still matters if the offset stays.
+        self.last.take_if(|_| to != self.next);
         (self.next, self.frames, self.due) = (to, Some(Frames::default()), Instant::now());
     }
 }

@@ -145,7 +145,7 @@ impl<B: Backend, O: Opener<Log = Log<B>>> Subscription for Following<'_, B, O> {
     }
 
     fn seek(&mut self, to: Offset) {
-        if !self.is_ended && self.generation != self.log.generation() {
+        if !self.is_ended && to != self.next && self.generation != self.log.generation() {
             // Earlier truncations applied to the old offset.
             let _ = self.resubscribe();
         }
