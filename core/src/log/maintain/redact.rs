@@ -190,11 +190,10 @@ impl<B: Backend> Log<B> {
         loop {
             self.shared.commit.seal_segment_of(offset)?;
             let list = self.shared.segments.list_owned();
-            match list.entry_of(offset) {
-                Some(entry) if entry.next.is_some() => return Ok(Arc::clone(entry)),
-                // A truncation has made the segment active again.
-                Some(_) if offset < list.next_offset() => {}
-                _ => return Err(list.out_of_range(offset)),
+            let entry = list.entry_holding(offset)?;
+            // A truncation may have made the segment active again.
+            if entry.next.is_some() {
+                return Ok(Arc::clone(entry));
             }
         }
     }

@@ -30,7 +30,7 @@ impl<B: Backend> Chunk<B> {
         let watch = segments.watch();
         let list = segments.list();
         let entry = list.entry_of(from);
-        let entry = entry.ok_or_else(|| list.out_of_range(from))?;
+        let entry = entry.ok_or_else(|| list.out_of_range(from, list.next_offset()))?;
         let segment = segments.open(entry)?;
         let bytes = segment.chunk(from, bytes_max)?;
         Ok(Chunk {

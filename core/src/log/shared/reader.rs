@@ -74,10 +74,10 @@ impl<B: Backend> Reader<B> {
         let mut retries = Retries::default();
         loop {
             let list = self.segments.list_owned();
-            if offset < list.lowest() || offset >= list.next_offset() {
+            if let Err(e) = list.entry_holding(offset) {
                 if Arc::ptr_eq(&list, &self.segments.list()) {
                     // Do not wait here: callers may poll for new records.
-                    return Err(list.out_of_range(offset));
+                    return Err(e);
                 }
                 continue;
             }
@@ -144,12 +144,7 @@ impl<B: Backend> Reader<B> {
         offset: Offset,
         read: &mut impl FnMut(&SegmentFiles<B::File>) -> Result<T, BoxedError>,
     ) -> Result<T, BoxedError> {
-        let Some(entry) = list
-            .entry_of(offset)
-            .filter(|_| offset < list.next_offset())
-        else {
-            return Err(list.out_of_range(offset));
-        };
+        let entry = list.entry_holding(offset)?;
         let segment = self.segments.open(entry)?;
         if entry.next.is_some() && offset >= segment.next_offset() {
             return Err(self.segments.error_after_end(list, &segment, offset)?);

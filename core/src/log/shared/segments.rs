@@ -96,7 +96,7 @@ impl<B: Backend> Segments<B> {
         offset: Offset,
     ) -> Result<Record, BoxedError> {
         let entry = list.entry_of(offset);
-        let entry = entry.ok_or_else(|| list.out_of_range(offset))?;
+        let entry = entry.ok_or_else(|| list.out_of_range(offset, list.next_offset()))?;
         let segment = self.open(entry)?;
         if entry.next.is_some() && offset >= segment.next_offset() {
             return Err(self.error_after_end(list, &segment, offset)?);

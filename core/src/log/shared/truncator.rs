@@ -108,8 +108,9 @@ impl<B: Backend> Truncator<B> {
         _removing: &RemovalGuard<'_>,
         offset: Offset,
     ) -> Result<(), BoxedError> {
+        let visible_to = self.segments.list().next_offset();
         if offset > self.writer.lock()?.active().next_offset() {
-            return Err(self.segments.list().out_of_range(offset));
+            return Err(self.segments.list().out_of_range(offset, visible_to));
         }
         self.commit
             .seal_for_removal(&|active| active.end == offset)?;
@@ -139,7 +140,7 @@ impl<B: Backend> Truncator<B> {
         let next = offset.next();
         let list = self.segments.list_owned();
         if next < list.lowest() {
-            return Err(list.out_of_range(offset));
+            return Err(list.out_of_range(offset, list.next_offset()));
         }
         if next >= writer.active().next_offset() {
             return Ok(());

@@ -159,8 +159,20 @@ impl<B: Backend> SegmentList<B> {
         }
     }
 
-    pub(crate) fn out_of_range(&self, offset: Offset) -> BoxedError {
-        let (lowest, next) = (self.lowest(), self.next_offset());
+    /// Returns the segment of an offset that readers can see, and otherwise the error for reading it.
+    pub(crate) fn entry_holding(
+        &self,
+        offset: Offset,
+    ) -> Result<&Arc<SegmentEntry<B>>, BoxedError> {
+        // Read the end only once, or an append could move the offset into the reported range.
+        let next = self.next_offset();
+        let entry = self.entry_of(offset).filter(|_| offset < next);
+        entry.ok_or_else(|| self.out_of_range(offset, next))
+    }
+
+    /// Returns the error for an offset that was found outside the log, when the log ended at `next`.
+    pub(crate) fn out_of_range(&self, offset: Offset, next: Offset) -> BoxedError {
+        let lowest = self.lowest();
         BoxedError::from(Error::OffsetOutOfRange {
             offset,
             lowest,
