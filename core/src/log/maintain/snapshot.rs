@@ -287,11 +287,13 @@ fn copy_sealed(
     directory: &Path,
     copy_store: CopyStore<'_>,
 ) -> Result<Option<Version>, BoxedError> {
-    let backend = log.shared.directory.backend();
+    let (backend, options) = (
+        log.shared.directory.backend(),
+        log.shared.directory.options(),
+    );
     let source = backend.directory();
     let version = version(source, entry.base)?;
-    let is_closed =
-        Segment::is_sealed_at(backend, entry.base, next, log.shared.directory.options())?;
+    let is_closed = Segment::is_sealed_at(backend, entry.base, next, options)?;
     let index = index_name(entry.base);
     // The index may be written while it is copied. If the copy is wrong, it is rebuilt when the segment is read.
     match copy_with_holes(&current_path(&source.join(&index)), &directory.join(&index)) {
@@ -303,7 +305,18 @@ fn copy_sealed(
     match is_closed {
         true if link(&from, &to)? => Ok(()),
         true => copy_store(&from, &to).map_err(|e| failed("copy", &from, e)),
-        false => copy_file(&from, &to, u64::MAX).map(drop),
+        false => {
+            // Leave out the preallocated zeros of an unsealed store, because the copy counts as sealed.
+            let found =
+                Segment::verify(backend, entry.base, Place::Sealed { next }, false, options)?;
+            let zeros = found.torn_tail.filter(|tail| tail.zeros);
+            copy_file(
+                &from,
+                &to,
+                zeros.map_or(found.store_bytes, |tail| tail.position),
+            )
+            .map(drop)
+        }
     }?;
     Ok(is_closed.then_some(version))
 }
