@@ -98,7 +98,20 @@ impl<B: Backend> Truncator<B> {
 
     pub(crate) fn truncate_before(&self, offset: Offset) -> Result<(), BoxedError> {
         self.status.check_writable()?;
-        self.remove_segments_before(&self.lock(), offset)
+        let removing = self.lock();
+        let list = self.segments.list_owned();
+        // A wide gap's segment is named after the gap's last offset, so the segment before it ends below that name.
+        let mut below = offset;
+        if let Some(after) = list.entry_after(offset).filter(|_| offset > list.lowest()) {
+            match Segment::gap_before(self.directory.backend(), after.base) {
+                Ok(Some(first)) if first <= offset => below = after.base,
+                Err(e) if e.is_would_block() => return Err(e),
+                // A segment that cannot be read must not keep others from being removed.
+                _ => {}
+            }
+        }
+        drop(list);
+        self.remove_segments_before(&removing, below)
     }
 
     /// Takes the segments below `offset` off the list, and then removes their files while appends continue. Choose
