@@ -54,7 +54,7 @@ pub(crate) struct Batch<'a> {
     pub(super) records: &'a [NewRecord<'a>],
     pub(crate) first: Offset,
     /// Arrival time of the records, in milliseconds since 1970. 0 if there is no clock, or if no record needs the time.
-    now_ms: u64,
+    pub(crate) now_ms: u64,
     /// Latest timestamp of the log's records before this batch, in milliseconds since 1970.
     pub(super) timestamp_ms_min: u64,
     /// Upper limit for the size of all frames, in bytes.

@@ -65,9 +65,9 @@ impl Compaction {
     /// Sets how long a tombstone is kept after the log [received it](Record::appended_ms). A tombstone is a record with
     /// a key and no value, which deletes the key. Readers that follow the log need it to see the deletion.
     ///
-    /// After that time, the tombstone is removed by the first compaction that finds no older record of its key. So no
-    /// reader can see an older record and then miss the deletion. A tombstone without a timestamp is never removed, and
-    /// none is removed if the current time is unknown.
+    /// After that time, the tombstone is removed by the first compaction that finds no older record of its key. So a
+    /// reader that has seen an older record must reach the tombstone within this time of its arrival, or it may miss the
+    /// deletion. A tombstone without a timestamp is never removed, and none is removed if the current time is unknown.
     ///
     /// If `kept` is zero, a compaction removes tombstones at once, even those without a timestamp.
     #[must_use]

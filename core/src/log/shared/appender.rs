@@ -135,6 +135,7 @@ impl<B: Backend> Appender<B> {
             .active()
             .has_room_for(batch.records(), batch.bytes_max)
             || !writer.may_skip_space_check(batch.bytes_max)
+            || !writer.may_skip_age_check(batch.now_ms)
         {
             let Some(with_room) = self.with_room(writer, batch.records(), batch.bytes())? else {
                 return Ok(None);
@@ -152,8 +153,8 @@ impl<B: Backend> Appender<B> {
         Ok(Some((writer, offsets, bytes)))
     }
 
-    /// Returns `writer` if the active segment is empty or has room for `records` records totalling `bytes` bytes.
-    /// Otherwise begins the next segment (or, if too many are unsealed, seals one) and returns `None`: the caller must
+    /// Returns `writer` if the active segment is empty, or is young and has room for `records` records totalling
+    /// `bytes` bytes. Otherwise begins the next segment (or, if too many are unsealed, seals one) and returns `None`: the caller must
     /// retry.
     #[cold]
     fn with_room<'a>(
@@ -169,6 +170,7 @@ impl<B: Backend> Appender<B> {
             Some(with_space) => writer = with_space,
             None => return Ok(None),
         }
+        self.writer.check_age(&mut writer);
         let active = writer.active();
         if active.has_room_for(records, bytes) || active.next_offset() == active.base() {
             return Ok(Some(writer));

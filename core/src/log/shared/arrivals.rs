@@ -105,7 +105,7 @@ impl RetentionCache {
     }
 }
 
-pub(crate) fn is_older(appended_ms: u64, age_max: Duration, now_ms: u64) -> bool {
+fn is_older(appended_ms: u64, age_max: Duration, now_ms: u64) -> bool {
     Duration::from_millis(now_ms.saturating_sub(appended_ms)) > age_max
 }
 
@@ -132,21 +132,35 @@ pub(crate) fn last_appended_ms<F: BackendFile>(
     Ok(None)
 }
 
-/// Returns when the first record of a segment arrived. Records without a time of arrival are skipped.
-pub(crate) fn first_appended_ms<F: BackendFile>(
+/// Returns for how long after its first record a segment takes more, if retention has this age limit.
+pub(crate) fn active_span_ms(age_max: Duration) -> u64 {
+    u64::try_from(age_max.as_millis() / 4).unwrap_or(u64::MAX)
+}
+
+/// Returns the last millisecond in which the active segment may take records, if retention has this age limit. A later
+/// record would keep the segment's first one for too long.
+pub(crate) fn active_until_ms<F: BackendFile>(
     segment: &SegmentFiles<F>,
-) -> Result<Option<u64>, BoxedError> {
+    age_max: Duration,
+    now_ms: u64,
+) -> Result<u64, BoxedError> {
+    let part_ms = active_span_ms(age_max);
+    let is_plausible = |&ms: &u64| ms <= Cutoff::new(age_max, now_ms).horizon_ms;
     let mut at = segment.base();
     for _ in 0..RECORDS_READ_MAX {
         if at >= segment.next_offset() {
-            break;
+            return Ok(now_ms.saturating_add(part_ms));
         }
         at = match segment.read(at) {
-            Ok(record) if record.appended_ms().is_some() => return Ok(record.appended_ms()),
+            Ok(record) if let Some(ms) = record.appended_ms().filter(is_plausible) => {
+                return Ok(ms.saturating_add(part_ms));
+            }
             Err(e) if let Error::Gap { next, .. } = *e => next,
             Err(e) if !e.is_corrupt() => return Err(e),
             Ok(_) | Err(_) => at.next(),
         };
     }
-    Ok(None)
+    // If a later record has a time, the first such record may be of any age.
+    let last_ms = last_appended_ms(segment)?.filter(is_plausible);
+    Ok(last_ms.map_or(now_ms.saturating_add(part_ms), |_| 0))
 }

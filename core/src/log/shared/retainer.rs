@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     age_clock::AgeClock,
-    arrivals::{Cutoff, RetentionCache, first_appended_ms, is_older, last_appended_ms},
+    arrivals::{Cutoff, RetentionCache, active_until_ms, last_appended_ms},
     commit::GroupCommit,
     directory::Directory,
     reader::Reader,
@@ -18,9 +18,6 @@ use crate::{
     sync::{Mutex, lock},
 };
 
-/// A new segment begins when the first record of the active one is older than [`Retention::age_max`] divided by this
-/// number.
-const ACTIVE_AGE_PART: u32 = 4;
 /// The maximum number of segments that one append removes, in a log without threads.
 const REMOVED_BY_APPEND_MAX: usize = 16;
 
@@ -148,18 +145,17 @@ impl<B: Backend> Retainer<B> {
             self.truncator.remove_segments_before(removing, from)?;
         }
         match (retention.age_max, now_ms) {
-            (Some(age_max), Some(now_ms)) => self.roll_if_old(age_max / ACTIVE_AGE_PART, now_ms),
+            (Some(age_max), Some(now_ms)) => self.roll_if_old(age_max, now_ms),
             _ => Ok(()),
         }
     }
 
-    /// Begins a new segment if the first record of the active one is older than `age_max`. Otherwise a log with few
-    /// appends would keep that record until the segment is full.
+    /// Begins a new segment if the active one is too old for more records. An append does the same, but there may be none.
     fn roll_if_old(&self, age_max: Duration, now_ms: u64) -> Result<(), BoxedError> {
         let Some(active) = self.segments.list().active().files().clone() else {
             return Ok(());
         };
-        if !first_appended_ms(&active)?.is_some_and(|ms| is_older(ms, age_max, now_ms)) {
+        if now_ms <= active_until_ms(&active, age_max, now_ms)? {
             return Ok(());
         }
         (self.commit).seal_for_removal(&|offsets| offsets.start == active.base())

@@ -2,9 +2,10 @@
 
 mod timestamps;
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, ops::Range, sync::Arc, time::Duration};
 
 use super::{
+    arrivals::{active_span_ms, active_until_ms},
     directory::Directory,
     producer_table::ProducerTable,
     segments::{Segments, UNSEALED_MAX},
@@ -187,6 +188,32 @@ impl<B: Backend> Writer<B> {
         Ok(true)
     }
 
+    /// Marks the active segment as full if a new record would keep its first one from expiring in time.
+    pub(crate) fn check_age(&self, writer: &mut WriterState<B>) {
+        let options = self.directory.options();
+        let age_max = (options.retention.age_max).filter(|_| cfg!(not(target_os = "unknown")));
+        let Some((age_max, now_ms)) = age_max.and_then(|it| Some((it, options.clock.now_ms()?)))
+        else {
+            writer.young_ms = 0..u64::MAX;
+            return;
+        };
+        if writer.may_skip_age_check(now_ms) {
+            return;
+        }
+        // Leave a segment that cannot be read to retention, which reports the error.
+        let until_ms = match active_until_ms(writer.active.files(), age_max, now_ms) {
+            Ok(until_ms) if now_ms <= until_ms => until_ms,
+            found => {
+                if found.is_ok() {
+                    writer.active.mark_full();
+                }
+                // Do not check the next segment at once, or an import of old records would get a segment for each.
+                now_ms.saturating_add(active_span_ms(age_max))
+            }
+        };
+        writer.young_ms = now_ms..until_ms.saturating_add(1);
+    }
+
     pub(crate) fn is_retention_due(&self) -> bool {
         self.is_retention_due.load(Relaxed)
     }
@@ -279,6 +306,8 @@ pub(crate) struct WriterState<B: Backend> {
     space_to: u64,
     /// Whether the last check found space; `false` before the first.
     had_space: bool,
+    /// The times at which the active segment's age need not be checked again, in milliseconds since 1970.
+    young_ms: Range<u64>,
 }
 
 impl<B: Backend> WriterState<B> {
@@ -293,6 +322,7 @@ impl<B: Backend> WriterState<B> {
             unsearched_to: Offset(0),
             space_to: 0,
             had_space: false,
+            young_ms: 0..0,
         }
     }
 
@@ -305,6 +335,12 @@ impl<B: Backend> WriterState<B> {
     pub(crate) fn may_skip_space_check(&self, bytes: u64) -> bool {
         cfg!(target_os = "unknown")
             || self.active.store_bytes().saturating_add(bytes) <= self.space_to
+    }
+
+    /// Returns whether a record may be appended at this time without [`Writer::check_age`]. A browser never needs that.
+    #[inline]
+    pub(crate) fn may_skip_age_check(&self, now_ms: u64) -> bool {
+        cfg!(target_os = "unknown") || self.young_ms.contains(&now_ms)
     }
 
     /// Returns the offset after the last record, if that record still waits to be published.
@@ -374,6 +410,7 @@ impl<B: Backend> WriterState<B> {
     /// which may be among the removed ones.
     pub(crate) fn replace_after_removal(&mut self, active: Segment<B>) {
         self.replace(active);
+        self.young_ms = 0..0;
         self.forget_producers();
     }
 
