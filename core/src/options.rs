@@ -13,6 +13,8 @@ use crate::{
     format::{ENTRY_BYTES, RECORD_BYTES_LIMIT},
 };
 
+const SEGMENT_BYTES_DEFAULT: u64 = 64 << 20;
+
 /// Options to open a log. Start from [`Options::new`] and change what you need.
 ///
 /// ```
@@ -56,7 +58,7 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            segment_bytes_max: 64 << 20,
+            segment_bytes_max: SEGMENT_BYTES_DEFAULT,
             index_bytes_max: 8 << 20,
             record_bytes_max: 16 << 20,
             initial_offset: Offset(0),
@@ -80,7 +82,8 @@ impl Options {
     }
 
     /// Sets the largest size of a store file, in bytes. If the next record or batch does not fit, the log begins a new
-    /// segment. A record or batch larger than this limit gets a segment of its own.
+    /// segment. A record or batch larger than this limit gets a segment of its own. The default is 64 MiB, and less if
+    /// [`Retention::bytes_max`](Retention::bytes_max()) is below that.
     #[must_use]
     pub fn segment_bytes_max(mut self, bytes: u64) -> Self {
         self.segment_bytes_max = bytes;
@@ -163,6 +166,15 @@ impl Options {
     pub fn clock(mut self, clock: Clock) -> Self {
         self.clock = clock;
         self
+    }
+
+    /// Returns the segment size that replaces the default one, if retention's size limit is too small for that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reduced_segment_bytes(&self) -> Option<u64> {
+        let is_default = self.segment_bytes_max == SEGMENT_BYTES_DEFAULT;
+        let limit = (self.retention.bytes_max).filter(|&it| is_default && it < SEGMENT_BYTES_DEFAULT)?;
+        Some((limit / 8).max(4 << 10))
     }
 
     pub(crate) fn index_entries_max(&self) -> u64 {
@@ -269,8 +281,8 @@ impl From<Durability> for AppendOptions {
     }
 }
 
-/// Limits on how much of a log is kept. The rest is removed in whole segments, the lowest first: whenever a segment is
-/// full, and by [`Log::enforce_retention`](crate::Log::enforce_retention). Reading a removed record returns
+/// Limits on how much of a log is kept. The rest is removed in whole segments, the lowest first: whenever a segment
+/// ends, and by [`Log::enforce_retention`](crate::Log::enforce_retention). Reading a removed record returns
 /// [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange).
 ///
 /// ```
@@ -298,6 +310,10 @@ impl Retention {
 
     /// Sets the maximum total size of all stores, in bytes. The oldest segments are removed until the total fits, but
     /// the active segment always stays.
+    ///
+    /// If the limit is below 64 MiB and [`Options::segment_bytes_max`](Options::segment_bytes_max()) has its default,
+    /// segments get an eighth of the limit, and at least 4 KiB. A segment with more than a quarter of the limit, such
+    /// as one from before the limit was set, then stays until newer records fill the limit.
     #[must_use]
     pub fn bytes_max(mut self, bytes: u64) -> Self {
         self.bytes_max = Some(bytes);
@@ -318,6 +334,29 @@ impl Retention {
     pub fn age_max(mut self, age: Duration) -> Self {
         self.age_max = Some(age);
         self
+    }
+
+    /// Raises the size limit so that it spares a segment whose removal would leave far too little. For a log with
+    /// [reduced segments](Options::reduced_segment_bytes), whose stores have these sizes, the newest first.
+    #[doc(hidden)]
+    pub fn spare_large_segment<E>(
+        &mut self,
+        store_bytes: impl Iterator<Item = Result<u64, E>>,
+    ) -> Result<(), E> {
+        let Some(limit) = &mut self.bytes_max else {
+            return Ok(());
+        };
+        let mut newer = 0;
+        for bytes in store_bytes {
+            let bytes = bytes?;
+            if bytes >= *limit - newer {
+                // The raised limit is exceeded exactly when the newer segments fill the real one.
+                *limit += if bytes > *limit / 4 { bytes - 1 } else { 0 };
+                break;
+            }
+            newer += bytes;
+        }
+        Ok(())
     }
 
     pub(crate) fn is_unlimited(&self) -> bool {

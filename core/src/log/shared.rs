@@ -100,10 +100,12 @@ impl<B: Backend> Shared<B> {
     /// Recovers the log's files, and connects its components.
     pub(super) fn open(
         backend: B,
-        options: Options,
+        mut options: Options,
         read_only: bool,
     ) -> Result<Arc<Self>, BoxedError> {
         options.check()?;
+        let reduced = options.reduced_segment_bytes().filter(|_| cfg!(not(target_os = "unknown")));
+        options.segment_bytes_max = reduced.unwrap_or(options.segment_bytes_max);
         let read_only = read_only || backend.is_read_only();
         let opened = if read_only {
             open_existing(&backend, &options)?
@@ -120,7 +122,7 @@ impl<B: Backend> Shared<B> {
         let reader = Arc::new(Reader::new(&commit));
         let truncator = Arc::new(Truncator::new(&commit, &outbox));
         let producers = Arc::new(Producers::new(&reader, &writer));
-        let retainer = Arc::new(Retainer::new(&truncator, &reader));
+        let retainer = Arc::new(Retainer::new(&truncator, &reader, reduced.is_some()));
         let scheduler = Arc::new(Scheduler::new(&retainer, &commit));
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
         let space = Arc::new(DiskSpace::new(&scheduler, &truncator, &outbox));

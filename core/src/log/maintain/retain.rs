@@ -9,7 +9,7 @@ use crate::{Error, Options, Record};
 /// # Retention
 impl<B: Backend> Log<B> {
     /// Removes the segments that [`Options::retention`] no longer keeps, the lowest first, as [`Log::truncate_before`]
-    /// does. The log does this by itself whenever a segment is full. A log opened by `Log::open` also does it from time
+    /// does. The log does this by itself whenever a segment ends, at the latest when it is closed. A log opened by `Log::open` also does it from time
     /// to time, because records get older even if nothing is appended. Appends continue meanwhile.
     ///
     /// After [`Log::open_on`] there is no thread for this. The append that begins a segment then removes up to 16

@@ -25,6 +25,8 @@ const REMOVED_BY_APPEND_MAX: usize = 16;
 pub(crate) struct Retainer<B: Backend> {
     /// The clock by which the age of records is computed.
     age_clock: Mutex<AgeClock>,
+    /// See [`Options::reduced_segment_bytes`](crate::Options::reduced_segment_bytes).
+    has_reduced_segments: bool,
     truncator: Arc<Truncator<B>>,
     reader: Arc<Reader<B>>,
     commit: Arc<GroupCommit<B>>,
@@ -33,10 +35,11 @@ pub(crate) struct Retainer<B: Backend> {
 }
 
 impl<B: Backend> Retainer<B> {
-    pub(crate) fn new(truncator: &Arc<Truncator<B>>, reader: &Arc<Reader<B>>) -> Self {
+    pub(crate) fn new(truncator: &Arc<Truncator<B>>, reader: &Arc<Reader<B>>, has_reduced_segments: bool) -> Self {
         let (commit, writer) = (truncator.commit(), truncator.commit().writer());
         Self {
             age_clock: Mutex::default(),
+            has_reduced_segments,
             truncator: Arc::clone(truncator),
             reader: Arc::clone(reader),
             commit: Arc::clone(commit),
@@ -103,11 +106,16 @@ impl<B: Backend> Retainer<B> {
     fn enforce_own(
         &self,
         removing: &RemovalGuard<'_>,
-        retention: Retention,
+        mut retention: Retention,
         now_ms: Option<u64>,
         count_max: usize,
     ) -> Result<(), BoxedError> {
         self.commit.writer().set_retention_due(false);
+        if self.has_reduced_segments {
+            let list = self.segments.list_owned();
+            let newest_first = list.entries().iter().rev();
+            retention.spare_large_segment(newest_first.map(|it| self.store_bytes(it)))?;
+        }
         self.enforce_at(removing, &retention, now_ms, count_max)
     }
 
@@ -172,14 +180,10 @@ impl<B: Backend> Retainer<B> {
     ) -> Result<Offset, BoxedError> {
         // Read the end first: records that are appended during the search have not expired.
         let (entries, end) = (list.entries(), list.next_offset());
-        let (active, sealed) = (entries.len() - 1, &entries[..entries.len() - 1]);
+        let sealed = &entries[..entries.len() - 1];
         let mut first = 0;
         if let Some(bytes_max) = retention.bytes_max {
-            let active_bytes = entries[active]
-                .files()
-                .as_ref()
-                .map_or(0, |r| r.store_bytes());
-            let mut bytes = active_bytes;
+            let mut bytes = self.store_bytes(list.active())?;
             for (n, entry) in sealed.iter().enumerate().rev() {
                 bytes = bytes.saturating_add(self.store_bytes(entry)?);
                 if bytes > bytes_max {
@@ -222,7 +226,9 @@ impl<B: Backend> Retainer<B> {
             return Ok(known);
         }
         let ask = |segment: &SegmentFiles<B::File>| Ok(segment.store_bytes());
-        let found = self.inspect(entry, ask, |known, bytes| known.store_bytes = Some(*bytes))?;
+        let found = self.inspect(entry, ask, |known, bytes| {
+            known.store_bytes = entry.next.map(|_| *bytes);
+        })?;
         Ok(found.unwrap_or(0))
     }
 
