@@ -173,7 +173,8 @@ impl Options {
     #[must_use]
     pub fn reduced_segment_bytes(&self) -> Option<u64> {
         let is_default = self.segment_bytes_max == SEGMENT_BYTES_DEFAULT;
-        let limit = (self.retention.bytes_max).filter(|&it| is_default && it < SEGMENT_BYTES_DEFAULT)?;
+        let limit =
+            (self.retention.bytes_max).filter(|&it| is_default && it < SEGMENT_BYTES_DEFAULT)?;
         Some((limit / 8).max(4 << 10))
     }
 

@@ -104,7 +104,9 @@ impl<B: Backend> Shared<B> {
         read_only: bool,
     ) -> Result<Arc<Self>, BoxedError> {
         options.check()?;
-        let reduced = options.reduced_segment_bytes().filter(|_| cfg!(not(target_os = "unknown")));
+        let reduced = options
+            .reduced_segment_bytes()
+            .filter(|_| cfg!(not(target_os = "unknown")));
         options.segment_bytes_max = reduced.unwrap_or(options.segment_bytes_max);
         let read_only = read_only || backend.is_read_only();
         let opened = if read_only {

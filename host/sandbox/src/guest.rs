@@ -250,7 +250,7 @@ impl Guest {
             ptr,
             len,
             flags.encode() | Flags::limits(options),
-            limit(options.segment_bytes_max),
+            limit((options.reduced_segment_bytes()).unwrap_or(options.segment_bytes_max)),
             limit(options.index_bytes_max),
             limit(options.record_bytes_max),
             options.initial_offset.0.cast_signed(),
@@ -510,7 +510,11 @@ impl Guest {
     /// Returns the log's configured retention for the time `now_ms`. Uses an [`AgeClock`] to avoid removing records too
     /// early if the host's clock is wrong.
     pub(super) fn retention_at(&mut self, now_ms: Option<u64>) -> Result<Retention> {
-        let retention = self.options.retention.clone();
+        let mut retention = self.options.retention.clone();
+        if self.options.reduced_segment_bytes().is_some() {
+            let newest_first = self.segments()?.into_iter().rev();
+            retention.spare_large_segment::<Fault>(newest_first.map(|it| Ok(it.store_bytes)))?;
+        }
         let Some(wall_ms) = retention.age_max.and(now_ms) else {
             return Ok(retention);
         };
@@ -541,7 +545,7 @@ impl Guest {
     }
 
     /// Returns a record's arrival time. An offset in a gap gets the time of the record before the gap.
-    fn appended_ms(&mut self, mut offset: Offset) -> Result<Option<u64>> {
+    pub(super) fn appended_ms(&mut self, mut offset: Offset) -> Result<Option<u64>> {
         for _ in 0..Self::GAPS_SKIPPED_MAX {
             match self.read(offset) {
                 Err(e) if e.is(ErrorKind::Gap) => {}

@@ -10,8 +10,8 @@ use std::{
 };
 
 use proglog::{
-    AppendOptions, Durability, Frames, GapCause, Location, NewRecord, Offset, Options, Record,
-    Retention,
+    AppendOptions, Backend, Durability, Frames, GapCause, Location, NewRecord, Offset, Options,
+    Record, Retention, system::OwningProcess,
 };
 use proglog_engine::{
     failed, forward, lock,
@@ -56,6 +56,10 @@ pub(super) struct Runner {
     lost: Mutex<Option<Range<Offset>>>,
     /// The time of the latest append, in milliseconds since 1970.
     appended_ms: AtomicU64,
+    /// The times at which an append need not check the active segment's age, in milliseconds since 1970.
+    pub(super) young_ms: Mutex<Range<u64>>,
+    /// The process that has opened the log, or a forked child that has since appended or removed records.
+    pub(super) owner: OwningProcess,
     /// How much the memory of all guests has grown. Not updated during long work, such as a compaction.
     pub(super) memory_bytes: AtomicU64,
     /// The error that poisoned the guest's log.
@@ -83,6 +87,8 @@ impl Opener for GuestOpener {
             buffered_end: AtomicU64::default(),
             lost: Mutex::default(),
             appended_ms: AtomicU64::default(),
+            young_ms: Mutex::default(),
+            owner: OwningProcess::default(),
             memory_bytes: AtomicU64::default(),
             poison: OnceLock::new(),
             unreported: Mutex::default(),
@@ -125,6 +131,8 @@ impl GuestLog {
         {
             return Err(error);
         }
+        runner.owner.claim();
+        runner.check_age();
         let names_made = runner.directory.names_made();
         let (appended, ticket) = runner.change_quietly(call)?;
         let has_rolled = runner.directory.names_made() != names_made;
@@ -132,9 +140,8 @@ impl GuestLog {
             Some(ticket) => runner.wait_for_sync(&ticket)?,
             None => runner.opener.changes.note(),
         }
-        if has_retention && has_rolled {
-            let now_ms = runner.or_now(None);
-            runner.in_background(|guest| runner.remove_some_expired(guest, now_ms));
+        if has_rolled {
+            runner.after_roll();
         }
         Ok(appended)
     }
@@ -197,7 +204,10 @@ impl OpenLog for GuestLog {
     }
 
     fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()> {
-        self.runner.change(|guest| guest.skip_to(next, cause))?;
+        self.extend(|guest| {
+            guest.sync_hidden()?;
+            Ok((guest.skip_to(next, cause)?, None))
+        })?;
         self.sync_later(self.runner.options.durability);
         Ok(())
     }
@@ -221,10 +231,16 @@ impl OpenLog for GuestLog {
     /// guest to do the closing.
     fn close(self) -> Result<()> {
         let Self { timer, runner, .. } = self;
+        if !runner.owner.is_current() {
+            // A forked child must not trim or unlock its parent's files, nor wait for a thread that the fork has lost.
+            std::mem::forget(timer);
+            return Ok(());
+        }
         drop(timer);
         // If the guest breaks here, its replacement does the closing.
         let end = runner.call(Guest::end).or_else(|_| runner.call(Guest::end));
         let closed = runner.close();
+        runner.directory.host().release();
         if let Some(for_cursors) = lock(&runner.opener.closed).upgrade() {
             let _ = for_cursors.set(Closed::new(&runner, end.unwrap_or_default()));
         }
@@ -332,11 +348,11 @@ impl Runner {
 
     /// Runs a background call without returning its error. If the guest breaks or the log is poisoned, a later call
     /// reports the failure.
-    fn in_background(&self, call: impl FnOnce(&mut Guest) -> Result<(), Fault>) {
+    pub(super) fn in_background(&self, call: impl FnOnce(&mut Guest) -> Result<(), Fault>) {
         self.report_later(self.change(call));
     }
 
-    fn report_later(&self, outcome: Result<()>) {
+    pub(super) fn report_later(&self, outcome: Result<()>) {
         // If another call has broken the guest, that call has reported it.
         if let Err(error) = outcome
             && error.kind() == ErrorKind::Trapped

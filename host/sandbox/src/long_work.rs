@@ -2,6 +2,7 @@
 
 use std::{
     ops::Range,
+    sync::{Mutex, MutexGuard},
     time::{Duration, Instant},
 };
 
@@ -25,7 +26,7 @@ const SLICE: Duration = Duration::from_millis(1);
 impl Runner {
     pub(super) fn compact(&self, compaction: &Compaction) -> Result<Compacted> {
         let now_ms = self.or_now(compaction.now_ms);
-        let _alone = lock(&self.turns.rewriting);
+        let _alone = self.begin_removal(&self.turns.rewriting);
         let mut compacted: Compacted =
             self.run(|guest| guest.begin_compaction(compaction, now_ms))?;
         for left_alone in &mut compacted.left_alone {
@@ -40,7 +41,7 @@ impl Runner {
     pub(super) fn redact(&self, offset: Offset) -> Result<bool> {
         // While this call waits for its turn, a truncation may give the offset to another record.
         let truncations = self.opener.removals.watch();
-        let _alone = lock(&self.turns.rewriting);
+        let _alone = self.begin_removal(&self.turns.rewriting);
         let begun = self.call(|guest| match truncations.take() {
             Some(next) if next <= offset => match self.poison.get() {
                 // The truncation may have failed and left the record in its file.
@@ -49,11 +50,19 @@ impl Runner {
             },
             _ => guest.begin_redaction(offset).map(Some),
         })?;
-        begun.map_or(Ok(false), |begun| self.finish(begun))
+        let is_shared = begun.map_or(Ok(false), |begun| self.finish(begun))?;
+        self.after_roll();
+        Ok(is_shared)
+    }
+
+    /// Waits for the turn of a call that removes records, which makes a forked child the log's owner.
+    fn begin_removal<'a>(&self, turn: &'a Mutex<()>) -> MutexGuard<'a, ()> {
+        self.owner.claim();
+        lock(turn)
     }
 
     pub(super) fn truncate_before(&self, offset: Offset) -> Result<()> {
-        let _alone = lock(&self.turns.removing);
+        let _alone = self.begin_removal(&self.turns.removing);
         // An offset beyond the end is refused, and must remove nothing.
         self.remove_in_steps(|guest| Ok((offset <= guest.next_offset()?).then_some(offset)))?;
         self.change(|guest| guest.truncate_before(offset))
@@ -71,7 +80,7 @@ impl Runner {
         now_ms: Option<u64>,
     ) -> Result<()> {
         let now_ms = self.or_now(now_ms);
-        let _alone = lock(&self.turns.removing);
+        let _alone = self.begin_removal(&self.turns.removing);
         self.remove_in_steps(|guest| guest.retained_from(retention, now_ms).map(Some))?;
         self.change(|guest| guest.enforce_retention_with(retention, now_ms))
     }
@@ -102,20 +111,48 @@ impl Runner {
         Ok(())
     }
 
-    /// Enforces the log's retention within an append. Leaves most of a large backlog to the next ones, as the core does.
-    pub(super) fn remove_some_expired(
-        &self,
-        guest: &mut Guest,
-        now_ms: Option<u64>,
-    ) -> Result<(), Fault> {
+    /// Enforces the log's retention after a segment has ended. Leaves most of a large backlog to the next ones, as the
+    /// core does.
+    pub(super) fn after_roll(&self) {
         const REMOVED_MAX: usize = 16;
-        let retention = guest.retention_at(now_ms)?;
-        match self.bases().get(REMOVED_MAX) {
-            Some(&end) if guest.retained_from(&retention, now_ms)? > end => {
-                guest.truncate_before(end)
-            }
-            _ => guest.enforce_retention_with(&retention, now_ms),
+        if self.options.retention == Retention::new() {
+            return;
         }
+        let now_ms = self.or_now(None);
+        self.in_background(|guest| {
+            let retention = guest.retention_at(now_ms)?;
+            match self.bases().get(REMOVED_MAX) {
+                Some(&end) if guest.retained_from(&retention, now_ms)? > end => {
+                    guest.truncate_before(end)
+                }
+                _ => guest.enforce_retention_with(&retention, now_ms),
+            }
+        });
+    }
+
+    /// Ends the active segment if a new record would keep its first one from expiring in time. The module does that only
+    /// when it enforces retention, so this enforces it whenever that record has reached a quarter of the age limit.
+    pub(super) fn check_age(&self) {
+        let age_max = self.options.retention.age_max;
+        let Some((age_max, now_ms)) = age_max.and_then(|it| Some((it, self.or_now(None)?))) else {
+            return;
+        };
+        if lock(&self.young_ms).contains(&now_ms) {
+            return;
+        }
+        self.report_later(self.enforce_retention());
+        let base = self.bases().pop().unwrap_or_default();
+        let first_ms = self.call(|guest| guest.appended_ms(base));
+        let span_ms = u64::try_from(age_max.as_millis() / 4).unwrap_or(u64::MAX);
+        let is_recent = |ms: &u64| now_ms.checked_sub(*ms).is_some_and(|age| age <= span_ms);
+        let began_ms = first_ms
+            .clone()
+            .ok()
+            .flatten()
+            .filter(is_recent)
+            .unwrap_or(now_ms);
+        *lock(&self.young_ms) = now_ms..began_ms.saturating_add(span_ms).saturating_add(1);
+        self.report_later(first_ms.map(drop));
     }
 
     /// Returns the base offsets of the segments, lowest first.
@@ -129,8 +166,10 @@ impl Runner {
     }
 
     pub(super) fn truncate_after(&self, offset: Offset) -> Result<()> {
-        let _alone = lock(&self.turns.removing);
+        let _alone = self.begin_removal(&self.turns.removing);
         let next = offset.next();
+        // An older segment may become the active one.
+        *lock(&self.young_ms) = 0..0;
         // On a full disk, a truncation needs the space of the files that it removes.
         self.read_pool.discard_all();
         self.change(|guest| {
@@ -144,7 +183,7 @@ impl Runner {
     }
 
     pub(super) fn reset(&self) -> Result<()> {
-        let _alone = lock(&self.turns.removing);
+        let _alone = self.begin_removal(&self.turns.removing);
         self.change(|guest| {
             let end = guest.end()?.max(guest.appended_end);
             let reset = guest.reset();

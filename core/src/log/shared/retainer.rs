@@ -35,7 +35,11 @@ pub(crate) struct Retainer<B: Backend> {
 }
 
 impl<B: Backend> Retainer<B> {
-    pub(crate) fn new(truncator: &Arc<Truncator<B>>, reader: &Arc<Reader<B>>, has_reduced_segments: bool) -> Self {
+    pub(crate) fn new(
+        truncator: &Arc<Truncator<B>>,
+        reader: &Arc<Reader<B>>,
+        has_reduced_segments: bool,
+    ) -> Self {
         let (commit, writer) = (truncator.commit(), truncator.commit().writer());
         Self {
             age_clock: Mutex::default(),

@@ -102,8 +102,11 @@ impl Subscription for RemoteSubscription {
     }
 
     fn seek(&mut self, to: Offset) {
-        self.connection.forget_end();
-        *self = Self::new(self.connection.clone(), to);
+        // Starting again would hide a truncation below the same offset.
+        if to != self.next || self.ended {
+            self.connection.forget_end();
+            *self = Self::new(self.connection.clone(), to);
+        }
     }
 }
 
