@@ -10,8 +10,7 @@ impl<B: Backend> Log<B> {
     /// so some records below `offset` may remain. Offsets are not reused, even if the log is empty afterwards. The
     /// removal is durable when this returns. If a crash interrupts it, some of these segments may remain.
     ///
-    /// If `offset` lies in a [gap](Gap) of more than 4,096 offsets, the lowest offset becomes the gap's last one, which
-    /// can be above `offset`. Appends, syncs and reads continue while the files are removed.
+    /// Appends, syncs and reads continue while the files are removed.
     ///
     /// # Errors
     ///

@@ -99,19 +99,36 @@ impl<B: Backend> Truncator<B> {
     pub(crate) fn truncate_before(&self, offset: Offset) -> Result<(), BoxedError> {
         self.status.check_writable()?;
         let removing = self.lock();
+        self.begin_segment_at_gap(offset)?;
+        self.remove_segments_before(&removing, offset)
+    }
+
+    /// If `offset` lies in a wide gap, creates an empty segment at the gap's first offset. The gap's own segment is named
+    /// after its last offset, so removing the records before the gap would otherwise raise the lowest offset above `offset`.
+    fn begin_segment_at_gap(&self, offset: Offset) -> Result<(), BoxedError> {
         let list = self.segments.list_owned();
-        // A wide gap's segment is named after the gap's last offset, so the segment before it ends below that name.
-        let mut below = offset;
-        if let Some(after) = list.entry_after(offset).filter(|_| offset > list.lowest()) {
-            match Segment::gap_before(self.directory.backend(), after.base) {
-                Ok(Some(first)) if first <= offset => below = after.base,
-                Err(e) if e.is_would_block() => return Err(e),
-                // A segment that cannot be read must not keep others from being removed.
-                _ => {}
-            }
+        let Some((before, after)) = list.entry_of(offset).zip(list.entry_after(offset)) else {
+            return Ok(());
+        };
+        let first = match Segment::gap_before(self.directory.backend(), after.base) {
+            Ok(Some(first)) if before.base < first && first <= offset => first,
+            Err(e) if e.is_would_block() => return Err(e),
+            // A segment that cannot be read must not keep others from being removed.
+            _ => return Ok(()),
+        };
+        self.commit.lead().seal_all()?;
+        let _writer = self.writer.lock()?;
+        let (directory, options) = (&self.directory, self.directory.options());
+        let create =
+            |backend: &B| directory.create_files(|| Segment::create(backend, first, options));
+        match directory.write_retryable(create) {
+            // Still remove the earlier segments, which frees space for the next call.
+            Err(e) if e.needs_space() => return Ok(()),
+            created => drop(created?),
         }
-        drop(list);
-        self.remove_segments_before(&removing, below)
+        let list = self.segments.list().with_empty(first, after.base)?;
+        self.segments.set_list(list);
+        Ok(())
     }
 
     /// Takes the segments below `offset` off the list, and then removes their files while appends continue. Choose

@@ -74,6 +74,14 @@ impl<B: Backend> SegmentList<B> {
         Self::of(entries)
     }
 
+    /// Returns a copy of the list with an empty segment at `base`, before the segment at `next`.
+    pub(crate) fn with_empty(&self, base: Offset, next: Offset) -> Result<Self, BoxedError> {
+        let mut entries = self.entries.clone();
+        let at = self.bases.partition_point(|&other| other < base);
+        entries.insert(at, SegmentEntry::sealed(base, next));
+        Self::of(entries)
+    }
+
     /// Returns a copy of the list without the first `count` segments.
     pub(crate) fn without_first(&self, count: usize) -> Self {
         Self {
