@@ -64,7 +64,7 @@ impl<B: Backend> Log<B> {
                 // Seal the segment, because recovery would drop an incomplete batch at the end of the active one.
                 let sealed = self.shared.commit.seal_segment_of(start);
                 sealed.map_err(|e| self.shared.status.poison_with_error(e))?;
-                self.shared.scheduler.catch_up();
+                self.shared.scheduler.catch_up()?;
             }
         }
         self.sync()

@@ -93,7 +93,7 @@ impl<B: Backend> Log<B> {
             if !self.was_truncated(offset, truncations)?
                 && let Some(removed) = shared.rewriter.rewrite(&entry, &mut should_remove).await?
             {
-                shared.scheduler.catch_up();
+                shared.scheduler.catch_up()?;
                 return Ok(is_shared || removed.was_shared);
             }
             // A concurrent truncation cancels the rewrite. Retry if the record survived the truncation.
@@ -181,7 +181,7 @@ impl<B: Backend> Log<B> {
         }
         // Wait for a running truncation, which hides records before it removes their files.
         shared.truncator.lowest_truncation(&truncations)?;
-        shared.scheduler.catch_up();
+        shared.scheduler.catch_up()?;
         Ok(removed)
     }
 

@@ -120,22 +120,21 @@ impl<B: Backend> Appender<B> {
         records: &[NewRecord<'_>],
         durability: Durability,
     ) -> Result<Option<Appended<'a, B>>, BoxedError> {
-        if writer.lacks_timestamp()
-            && records
-                .iter()
-                .any(|it| self.writer.gets_timestamp(it.timestamp_ms))
-        {
+        let has_times = || (records.iter()).any(|it| self.writer.gets_timestamp(it.timestamp_ms));
+        if writer.lacks_timestamp() && has_times() {
             self.writer.require_timestamp(&mut writer)?;
         }
         let batch = writer.active().batch(records)?;
         if records.is_empty() {
             return Ok(Some((writer, batch.first..batch.first, 0)));
         }
+        if !writer.may_skip_age_check(batch.now_ms) {
+            self.writer.check_age(&mut writer, has_times());
+        }
         if !writer
             .active()
             .has_room_for(batch.records(), batch.bytes_max)
             || !writer.may_skip_space_check(batch.bytes_max)
-            || !writer.may_skip_age_check(batch.now_ms)
         {
             let Some(with_room) = self.with_room(writer, batch.records(), batch.bytes())? else {
                 return Ok(None);
@@ -153,8 +152,8 @@ impl<B: Backend> Appender<B> {
         Ok(Some((writer, offsets, bytes)))
     }
 
-    /// Returns `writer` if the active segment is empty, or is young and has room for `records` records totalling
-    /// `bytes` bytes. Otherwise begins the next segment (or, if too many are unsealed, seals one) and returns `None`: the caller must
+    /// Returns `writer` if the active segment is empty or has room for `records` records totalling `bytes` bytes.
+    /// Otherwise begins the next segment (or, if too many are unsealed, seals one) and returns `None`: the caller must
     /// retry.
     #[cold]
     fn with_room<'a>(
@@ -170,7 +169,6 @@ impl<B: Backend> Appender<B> {
             Some(with_space) => writer = with_space,
             None => return Ok(None),
         }
-        self.writer.check_age(&mut writer);
         let active = writer.active();
         if active.has_room_for(records, bytes) || active.next_offset() == active.base() {
             return Ok(Some(writer));

@@ -95,10 +95,12 @@ impl<B: Backend> Scheduler<B> {
         self.retainer.enforce_briefly()
     }
 
-    /// Like [`Scheduler::after_roll`], for a call whose own work has succeeded and must not be reported as failed. If an
-    /// error poisons the log, the next call reports that.
-    pub(crate) fn catch_up(&self) {
-        let _ = self.after_roll();
+    /// Like [`Scheduler::after_roll`], for a call whose own work has succeeded. Fails only if it poisons the log.
+    pub(crate) fn catch_up(&self) -> Result<(), BoxedError> {
+        match self.after_roll() {
+            Err(e) if self.directory.status().is_poisoned() => Err(e),
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether the appender has to sync now, because records have been unsynced for `interval`. If the log has

@@ -188,18 +188,21 @@ impl<B: Backend> Writer<B> {
         Ok(true)
     }
 
-    /// Marks the active segment as full if a new record would keep its first one from expiring in time.
-    pub(crate) fn check_age(&self, writer: &mut WriterState<B>) {
+    /// Marks the active segment as full if new records would keep its first one from expiring in time. Only records with
+    /// an arrival time can do that.
+    #[cold]
+    pub(crate) fn check_age(&self, writer: &mut WriterState<B>, has_times: bool) {
         let options = self.directory.options();
-        let age_max = (options.retention.age_max).filter(|_| cfg!(not(target_os = "unknown")));
-        let Some((age_max, now_ms)) = age_max.and_then(|it| Some((it, options.clock.now_ms()?)))
+        let Some(age_max) =
+            (options.retention.age_max).filter(|_| cfg!(not(target_os = "unknown")))
         else {
             writer.young_ms = 0..u64::MAX;
             return;
         };
-        if writer.may_skip_age_check(now_ms) {
+        let now_ms = has_times.then(|| options.clock.now_ms()).flatten();
+        let Some(now_ms) = now_ms.filter(|&ms| !writer.may_skip_age_check(ms)) else {
             return;
-        }
+        };
         // Leave a segment that cannot be read to retention, which reports the error.
         let until_ms = match active_until_ms(writer.active.files(), age_max, now_ms) {
             Ok(until_ms) if now_ms <= until_ms => until_ms,

@@ -29,6 +29,7 @@ impl<B: Backend> Appender<B> {
                 self.writer.require_timestamp(&mut writer)?;
                 continue;
             }
+            self.writer.check_age(&mut writer, drafts.latest_ms > 0);
             if let Some(mut writer) = self.with_room(writer, drafts.records, bytes)? {
                 let before = writer.active().store_bytes();
                 let appended = writer.active().append_verbatim(&drafts, durability);
@@ -48,7 +49,9 @@ impl<B: Backend> Appender<B> {
         let bytes = frames.iter().map(|frame| frame.bytes().len() as u64).sum();
         let _wakes = Postponed::begin();
         let mut writer = loop {
-            if let Some(writer) = self.with_room(self.writer.lock()?, end.since(start), bytes)? {
+            let mut writer = self.writer.lock()?;
+            self.writer.check_age(&mut writer, true);
+            if let Some(writer) = self.with_room(writer, end.since(start), bytes)? {
                 break writer;
             }
         };
@@ -85,8 +88,7 @@ impl<B: Backend> Appender<B> {
             if is_wide(gap, self.directory.options()) {
                 drop(writer);
                 if self.skip_far(next, cause)? {
-                    self.scheduler.catch_up();
-                    return Ok(());
+                    return self.scheduler.catch_up();
                 }
                 continue;
             }
