@@ -259,7 +259,7 @@ impl Held {
         let (lowest, next) = (log.lowest_offset().0, log.next_offset().0);
         let most = match step {
             Step::TruncateBefore(offset) => *offset,
-            Step::Append(_) | Step::SkipTo(_) if retained_bytes.is_some() => next,
+            Step::Append(_) | Step::SkipTo(_) | Step::Redact(_) if retained_bytes.is_some() => next,
             _ => self.lowest,
         };
         if next != self.next() || lowest < self.lowest || lowest > most {
@@ -325,6 +325,8 @@ impl Stopped {
                     lowest_max = most.next();
                 }
             }
+            // A redaction ends the active segment, and retention follows.
+            Some(Step::Redact(_)) if self.retained_bytes.is_some() => lowest_max = most.next(),
             Some(Step::Reset) if found.lowest == 0 && found.values.is_empty() => return true,
             Some(Step::Reset) => kept = 0,
             None
@@ -340,7 +342,7 @@ impl Stopped {
                 Some(Step::Compact) => most.may_become(found),
                 Some(Step::Redact(offset)) => {
                     let offset = (offset - most.lowest) as usize;
-                    let values = found.values.iter().enumerate();
+                    let values = ((found.lowest - most.lowest) as usize..).zip(&found.values);
                     let mut same = values.map(|(n, value)| {
                         *value == most.values[n] || (n == offset && value.is_none())
                     });

@@ -20,6 +20,8 @@ type Fails = dyn Fn(&'static str, &str) -> bool + Send + Sync;
 pub(crate) struct Hooked {
     pub(crate) files: MemoryBackend,
     pub(crate) lists_twice: bool,
+    /// Whether space is preallocated. Only then is the hook called for "free space" and "release".
+    pub(crate) preallocates: bool,
     before: Arc<Before>,
     fails: Arc<Fails>,
 }
@@ -33,6 +35,7 @@ impl Hooked {
         Self {
             files,
             lists_twice: false,
+            preallocates: false,
             before,
             fails: Arc::new(|_, _| false),
         }
@@ -123,6 +126,23 @@ impl Backend for Hooked {
     fn sync_directory(&self) -> io::Result<()> {
         (self.before)("sync directory", "", 0);
         self.after("sync directory", "", self.files.sync_directory())
+    }
+
+    fn prepare_bytes(&self) -> u64 {
+        u64::from(self.preallocates) << 20
+    }
+
+    fn available_bytes(&self) -> io::Result<Option<u64>> {
+        if self.preallocates {
+            (self.before)("free space", "", 0);
+        }
+        Ok(None)
+    }
+
+    fn release(&self) {
+        if self.preallocates {
+            (self.before)("release", "", 0);
+        }
     }
 }
 

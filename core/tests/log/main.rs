@@ -34,6 +34,7 @@ mod missing;
 mod not_yet;
 mod open_files;
 mod outbox_cursor;
+mod ownership;
 mod producers;
 mod read_costs;
 mod recovery;

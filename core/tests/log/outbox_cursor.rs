@@ -2,7 +2,9 @@
 
 use std::fs;
 
-use proglog::{Error, Log, MemoryBackend, Offset, Options, Result, Unfinished};
+use proglog::{
+    Error, Fault, FaultBackend, Log, MemoryBackend, Offset, Options, Result, Unfinished,
+};
 use tempfile::tempdir;
 
 fn new_log() -> Result<Log<MemoryBackend>> {
@@ -71,4 +73,39 @@ fn a_snapshot_during_a_shipment_reports_no_delivered_record_as_removed() -> Resu
     assert_eq!(Log::open(&copy, Options::new())?.ship_to(&orders)?, 0);
     assert_eq!(orders.next_offset(), Offset(3));
     Ok(())
+}
+
+/// Ships three times, with a fault at each operation in turn. Exactly one call must report the loss.
+fn assert_reported_despite_faults(
+    lose: fn(&Log<FaultBackend>, &Log<MemoryBackend>) -> Result<()>,
+    is_report: fn(&Error) -> bool,
+) -> Result<()> {
+    for operation in 0..10 {
+        let (disk, orders) = (FaultBackend::new(), new_log()?);
+        let outbox = Log::open_on(disk.clone(), Options::new())?;
+        outbox.append("delivered")?;
+        outbox.ship_to(&orders)?;
+        lose(&outbox, &orders)?;
+        disk.fail(disk.operations() + operation, Fault::Error);
+        let calls = [(); 3].map(|()| outbox.ship_to(&orders));
+        let reports = calls.iter().filter(|it| it.as_ref().is_err_and(is_report));
+        assert_eq!(reports.count(), 1, "operation {operation}: {calls:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_failed_write_of_the_cursor_does_not_hide_the_loss_of_undelivered_records() -> Result<()> {
+    assert_reported_despite_faults(
+        |outbox, _| outbox.truncate_before(outbox.append("never delivered")?.next()),
+        |e| matches!(e, Error::OffsetOutOfRange { .. }),
+    )
+}
+
+#[test]
+fn a_failed_write_of_the_cursor_does_not_hide_that_the_destination_lost_records() -> Result<()> {
+    assert_reported_despite_faults(
+        |_, orders| orders.reset(),
+        |e| matches!(e, Error::DestinationLost { .. }),
+    )
 }

@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-use proglog::{Durability, Error, Log, Offset, Options, Unfinished};
+use proglog::{Durability, Error, FsBackend, Log, Offset, Options, Unfinished};
 use tempfile::tempdir;
 
 const SNAPSHOTS: usize = 50;
@@ -490,4 +490,23 @@ fn a_copy_of_a_log_whose_end_is_missing_gives_no_offset_again() {
             }
         }
     }
+}
+
+/// Without threads, the writer leaves full segments unsealed, with their preallocated space.
+#[test]
+fn a_snapshot_beside_a_writer_needs_no_repair() -> proglog::Result<()> {
+    for records in [150, 350] {
+        let root = tempdir().unwrap();
+        let (source, copy) = (root.path().join("log"), root.path().join("copy"));
+        let options = Options::new().segment_bytes_max(100_000);
+        let writer = Log::open_on(FsBackend::open(&source)?, options)?;
+        for _ in 0..records {
+            writer.append_with(&[0_u8; 1000], Durability::Written)?;
+        }
+        Log::open_read_only(&source, Options::new())?.snapshot(&copy)?;
+        let repair = Log::plan_repair(&copy, Options::new())?;
+        assert!(repair.is_empty(), "{repair:?}");
+        assert_eq!(held(&copy).len(), records);
+    }
+    Ok(())
 }

@@ -1,5 +1,7 @@
-//! Tests that run this binary as a child process, to kill the child or to forbid its system calls.
+//! Tests that run this binary as a child process, to kill the child, to let it fork, or to forbid its system calls.
 
+#[cfg(target_os = "linux")]
+mod forks;
 mod kill_threads;
 mod reads_wait_for_no_one;
 mod truncated;
@@ -9,11 +11,15 @@ use std::process::ExitCode;
 use libtest_mimic::Arguments;
 
 fn main() -> ExitCode {
+    #[cfg(target_os = "linux")]
+    forks::run_child();
     kill_threads::run_child();
     reads_wait_for_no_one::run_child();
     truncated::run_child();
     let mut trials = kill_threads::trials();
     trials.extend(reads_wait_for_no_one::trials());
+    #[cfg(target_os = "linux")]
+    trials.extend(forks::trials());
     trials.extend(truncated::trials());
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }

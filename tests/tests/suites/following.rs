@@ -287,6 +287,8 @@ fn a_subscription_is_told_what_was_truncated_below_it() {
             }
         }
         log.truncate_after(Offset(3)).unwrap();
+        // A program does this to continue after another error.
+        subscription.seek(subscription.offset());
         let e = subscription
             .next_timeout(Duration::from_secs(1))
             .unwrap_err();

@@ -11,6 +11,7 @@ mod protobuf;
 mod readers;
 mod repair;
 mod reserved;
+mod retention;
 mod retries;
 mod round_trip;
 mod scans;

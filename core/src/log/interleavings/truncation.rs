@@ -72,3 +72,42 @@ fn reading_ahead_during_a_removal_keeps_no_removed_record() {
         assert_eq!(values(subscription), remaining);
     });
 }
+
+#[test]
+fn a_compaction_rewrites_no_segment_that_is_still_being_rolled() {
+    explore(|| {
+        let (log, _) = open(2);
+        let keyed = |value| crate::NewRecord::new(value).key("k");
+        log.append_batch([keyed("old"), keyed("new")]).unwrap();
+        let writer = spawn(&log, |log| {
+            log.append_with("next", Durability::Written).unwrap()
+        });
+        log.compact(&crate::Compaction::new()).unwrap();
+        writer.join().unwrap();
+        log.clone().close().unwrap();
+        assert!(values(log.scan(..)).ends_with(&["new".into(), "next".into()]));
+    });
+}
+
+#[test]
+fn an_offset_out_of_range_lies_outside_the_reported_range() {
+    explore(|| {
+        let (log, _) = open(any(&[1, 100]));
+        let writer = spawn(&log, |log| {
+            log.append_batch_with(["a"], any_durability()).unwrap()
+        });
+        if let Err(e) = log.read(Offset(0)) {
+            assert!(
+                matches!(
+                    e,
+                    Error::OffsetOutOfRange {
+                        next: Offset(0),
+                        ..
+                    }
+                ),
+                "{e}"
+            );
+        }
+        writer.join().unwrap();
+    });
+}

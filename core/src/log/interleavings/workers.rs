@@ -90,6 +90,7 @@ fn maintenance_awaited_appends_and_close_do_not_deadlock() {
         |log| log.redact(Offset(2)).map(drop),
         |log| log.compact(&crate::Compaction::new()).map(drop),
         |log| log.verify().map(drop),
+        |log| log.reserve(4096),
     ];
     explore(|| {
         let (directory, options) = (directory(), options(any(&[1, 2, 100])));
@@ -113,6 +114,46 @@ fn maintenance_awaited_appends_and_close_do_not_deadlock() {
             value(Log::open(&directory, options).unwrap().read(Offset(1))),
             "kept"
         );
+    });
+}
+
+/// Two programs use a directory in turn. Each makes any calls, may fail, and closes the log while calls still run.
+#[test]
+fn a_closed_log_keeps_its_limit_and_leaves_the_next_writer_alone() {
+    const LIMIT: u64 = 100;
+    const CALLS: &[fn(Log) -> Result<()>] = &[
+        |log| log.sync(),
+        |log| log.reserve(4096),
+        |log| log.verify().map(drop),
+        |log| log.compact(&crate::Compaction::new()).map(drop),
+    ];
+    explore(|| {
+        let directory = directory();
+        let options = options(any(&[1, 100])).retention(crate::Retention::new().bytes_max(LIMIT));
+        let log = Log::open(&directory, options.clone()).unwrap();
+        for _ in 0..3 {
+            let offset = log.append_with(&[1; 60], any_durability()).unwrap();
+            if any(&[false, false, true]) {
+                // Retention may have removed the record meanwhile.
+                let _ = log.redact(offset);
+            }
+        }
+        let callers = [(); 2].map(|()| spawn(&log, any(CALLS)));
+        let fails = any(&[false, true]);
+        if fails {
+            log.shared.status.poison_with("a write failed".to_owned());
+        }
+        assert_eq!(log.close().is_err(), fails);
+        let next = Log::open(&directory, options.retention(crate::Retention::new())).unwrap();
+        let sealed = next.segments().into_iter().rev().skip(1);
+        assert!(fails || sealed.map(|it| it.store_bytes).sum::<u64>() <= LIMIT);
+        let offset = next.append("next").unwrap();
+        for caller in callers {
+            let _ = caller.join().unwrap();
+        }
+        next.close().unwrap();
+        let log = Log::open_read_only(&directory, Options::new()).unwrap();
+        assert_eq!(value(log.read(offset)), "next");
     });
 }
 

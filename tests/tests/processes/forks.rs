@@ -1,0 +1,160 @@
+//! Tests a log that is open during a `fork`. The fork happens in a child process, which has no other test's files.
+
+use std::{
+    env,
+    io::{self, Read},
+    path::Path,
+    process::{self, Command},
+    time::Duration,
+};
+
+use libtest_mimic::Trial;
+use proglog::{NewRecord, Offset, Options, Retention};
+use proglog_host::{Engine, EngineKind, ErrorKind, Mode, open};
+use tempfile::TempDir;
+
+/// The environment variable that makes the test binary run a scenario. Its value is `TEST DIRECTORY`.
+const CHILD: &str = "PROGLOG_FORKS_CHILD";
+const RECORDS: u64 = 20;
+
+type Open<'a> = &'a dyn Fn() -> proglog_host::Result<Box<dyn Engine>>;
+/// A name, and a program that must leave [`RECORDS`] records.
+type Scenario = (&'static str, fn(Open<'_>));
+
+const SCENARIOS: [Scenario; 5] = [
+    ("a_forked_child_drops_the_log", |open| {
+        beside_parent(open, drop)
+    }),
+    ("a_forked_child_reads_syncs_and_closes", |open| {
+        beside_parent(open, |log| {
+            log.read(Offset(0)).unwrap();
+            log.verify().unwrap();
+            log.sync().unwrap();
+            log.close().unwrap();
+        });
+    }),
+    ("a_daemon_keeps_writing", |open| {
+        let log = daemonize(open().unwrap());
+        append(&*log, RECORDS);
+        log.close().unwrap();
+    }),
+    (
+        "a_daemon_that_has_written_unlocks_beside_its_parent",
+        |open| {
+            let log = open().unwrap();
+            if fork() {
+                append(&*log, RECORDS);
+                log.close().unwrap();
+                open().unwrap().close().unwrap();
+                process::exit(0);
+            }
+            wait_for_child();
+            process::exit(0);
+        },
+    ),
+    ("a_daemon_opens_the_log_again", |open| {
+        daemonize(open().unwrap()).close().unwrap();
+        let log = open().unwrap();
+        append(&*log, RECORDS);
+        log.close().unwrap();
+    }),
+];
+
+/// Lets a child do `work` with its copy of the log, after the parent has appended to its own.
+fn beside_parent(open: Open<'_>, work: fn(Box<dyn Engine>)) {
+    let log = open().unwrap();
+    append(&*log, 1);
+    let (mut from_parent, to_child) = io::pipe().unwrap();
+    if fork() {
+        drop(to_child);
+        from_parent.read_to_end(&mut Vec::new()).unwrap();
+        work(log);
+        process::exit(0);
+    }
+    append(&*log, RECORDS - 1);
+    drop(to_child);
+    wait_for_child();
+    assert_eq!(open().err().map(|e| e.kind()), Some(ErrorKind::Locked));
+    log.close().unwrap();
+}
+
+/// Returns in a child whose parent has exited.
+fn daemonize(log: Box<dyn Engine>) -> Box<dyn Engine> {
+    let parent = process::id();
+    if !fork() {
+        process::exit(0);
+    }
+    while std::os::unix::process::parent_id() == parent {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    log
+}
+
+fn append(log: &dyn Engine, records: u64) {
+    for _ in 0..records {
+        log.append_batch(&[NewRecord::new("paid")]).unwrap();
+    }
+}
+
+/// Returns `true` in the child.
+#[allow(unsafe_code, reason = "the call has no safe function")]
+fn fork() -> bool {
+    // Let the log's threads reach their wait, in which they hold no lock.
+    std::thread::sleep(Duration::from_millis(200));
+    // SAFETY: only the log has other threads, and glibc's allocator works after a fork.
+    let child = unsafe { libc::fork() };
+    assert!(child >= 0);
+    child == 0
+}
+
+fn wait_for_child() {
+    let (_, status) = rustix::process::wait(rustix::process::WaitOptions::empty())
+        .unwrap()
+        .unwrap();
+    assert_eq!(status.exit_status(), Some(0));
+}
+
+/// The name of each test, its engine, its options, and its program.
+fn tests() -> impl Iterator<Item = (String, EngineKind, Options, Scenario)> {
+    // An age limit starts a background thread when the log is opened.
+    let with_thread = Options::new().retention(Retention::new().age_max(Duration::from_secs(3600)));
+    let logs = [
+        ("native", EngineKind::Native, Options::new()),
+        ("native_with_thread", EngineKind::Native, with_thread),
+        ("wasm", EngineKind::Wasm, Options::new()),
+    ];
+    logs.into_iter().flat_map(|(log, engine, options)| {
+        SCENARIOS.map(|it| (format!("{}::{log}", it.0), engine, options.clone(), it))
+    })
+}
+
+/// If this process was started as the child, runs its scenario and exits. Otherwise does nothing.
+pub(crate) fn run_child() {
+    let Ok(child) = env::var(CHILD) else { return };
+    let (name, directory) = child.split_once(' ').unwrap();
+    let (_, engine, options, (_, program)) = tests().find(|it| it.0 == name).unwrap();
+    program(&|| open(engine, Path::new(directory), Mode::Write, options.clone()));
+    process::exit(0);
+}
+
+pub(crate) fn trials() -> impl Iterator<Item = Trial> {
+    tests().map(|(name, ..)| {
+        Trial::test(name.clone(), move || {
+            let directory = TempDir::new()?;
+            let child = format!("{name} {}", directory.path().display());
+            // This waits for a daemon too, because it inherits the pipes.
+            let ended = Command::new(env::current_exe()?)
+                .env(CHILD, child)
+                .output()?;
+            assert_eq!(String::from_utf8_lossy(&ended.stderr), "");
+            assert!(ended.status.success());
+            let log = proglog::Log::open(&directory, Options::new())?;
+            assert_eq!(log.scan(..).map(Result::unwrap).count() as u64, RECORDS);
+            assert!(
+                log.recovery_report().segments.is_empty(),
+                "the log was not closed"
+            );
+            Ok(())
+        })
+    })
+}
