@@ -1,11 +1,26 @@
-//! The names of a segment's files, and of their temporary copies.
+//! The names of a segment's files, of their temporary copies, and of the file that marks a newer format.
 
-use crate::Offset;
+use std::io;
+
+use crate::{Error, Offset, error::BoxedError};
 
 /// The end of a store's file name, after the segment's base offset.
 pub const STORE_SUFFIX: &str = ".store";
 /// The end of an index's file name, after the segment's base offset.
 pub const INDEX_SUFFIX: &str = ".index";
+/// The file that marks a log of a newer format. This version never writes it, and refuses a directory that has it.
+pub const FORMAT_FILE: &str = "proglog.format";
+
+/// Fails if `directory` has the [`FORMAT_FILE`]. The error is [`Error::Io`], because callers take
+/// [`Error::InvalidArgument`] for a missing log, and [`Error::Corrupt`] for a reason to repair or replace it.
+pub(crate) fn check_format(directory: String, has_file: bool) -> Result<(), BoxedError> {
+    if has_file {
+        let why = "it has a newer format, as its file proglog.format shows; upgrade proglog";
+        let refusal = io::Error::new(io::ErrorKind::Unsupported, why);
+        return Err(Error::io("open", directory, refusal));
+    }
+    Ok(())
+}
 
 pub(crate) fn store_name(base: Offset) -> String {
     format!("{base}{STORE_SUFFIX}")

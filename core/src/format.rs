@@ -13,4 +13,4 @@ pub use self::{
     entry::{ENTRY_BYTES, decode_entry},
     record::{Frame, Frames},
 };
-pub use crate::file_names::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name};
+pub use crate::file_names::{FORMAT_FILE, INDEX_SUFFIX, STORE_SUFFIX, base_in_name};

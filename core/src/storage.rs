@@ -32,6 +32,11 @@ pub use self::{
     tail::Tail,
     views::Views,
 };
+use crate::{
+    Error,
+    error::BoxedError,
+    file_names::{FORMAT_FILE, check_format},
+};
 
 /// The default backend of a [`Log`](crate::Log): the file system, or memory on targets without a file system.
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
@@ -194,6 +199,14 @@ pub trait Backend: fmt::Debug {
     fn remove_directory(&self) -> io::Result<()> {
         Ok(())
     }
+}
+
+/// Returns the names of a log's files. Fails if the log has a newer format, so call it before using any of them.
+pub(crate) fn list_log(backend: &impl Backend) -> Result<Vec<String>, BoxedError> {
+    let names = backend.list();
+    let names = names.map_err(|e| Error::io("list", backend.name(), e))?;
+    check_format(backend.name(), names.iter().any(|name| name == FORMAT_FILE))?;
+    Ok(names)
 }
 
 /// An open file of a [`Backend`]. Each read or write gives its position: the file has no cursor.

@@ -35,7 +35,8 @@ impl Log<FsBackend> {
     /// # Errors
     ///
     /// [`Error::Locked`] if another writer has the directory open, [`Error::InvalidArgument`] for invalid options,
-    /// [`Error::Io`]. A damaged record does not keep the log from opening: only reading that record returns an error.
+    /// [`Error::Io`], also if the log has a [newer format](crate::format::FORMAT_FILE). A damaged record does not keep
+    /// the log from opening: only reading that record returns an error.
     pub fn open(directory: impl AsRef<Path>, options: Options) -> Result<Self> {
         options.check()?;
         Self::open_files(FsBackend::open(directory)?, options)

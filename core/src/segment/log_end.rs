@@ -5,9 +5,10 @@ use super::{
     examine::{Ending, ending, takes_appends},
 };
 use crate::{
-    Backend, Error, Offset, Options, Result,
+    Backend, Offset, Options, Result,
     file_names::{index_name, replacement_target, store_base, store_name},
     format::{ENTRY_BYTES, encode_entry, frame_bytes},
+    storage::list_log,
 };
 
 /// The place in a closed log's files where the next record goes.
@@ -70,13 +71,12 @@ impl LogEnd {
     ///
     /// # Errors
     ///
-    /// [`Error::Io`].
+    /// [`Error::Io`](crate::Error::Io), also if the log has a newer format.
     pub fn find<B: Backend>(
         backend: &B,
         unconfirmed_bytes_max: usize,
     ) -> Result<Option<(Self, Vec<u8>)>> {
-        let names = backend.list();
-        let names = names.map_err(|e| Error::io("list", backend.name(), e))?;
+        let names = list_log(backend)?;
         let bases = || names.iter().filter_map(|name| store_base(name));
         let needs_recovery = names.iter().any(|name| replacement_target(name).is_some());
         let Some(base) = bases().max().filter(|_| !needs_recovery) else {

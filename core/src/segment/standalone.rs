@@ -11,6 +11,7 @@ use crate::{
     Backend, BackendFile, Error, Offset, Options, Result,
     error::{BoxedError, Damaged},
     file_names::replacement_target,
+    storage::list_log,
     store::Poison,
 };
 
@@ -57,10 +58,15 @@ impl<F: BackendFile> Drop for Standalone<F> {
 
 impl<B: Backend> Segment<B> {
     pub(super) fn open_standalone(backend: &B, base: Offset, options: &Options) -> Result<Self> {
-        let is_read_only = backend.is_read_only();
+        let (names, is_read_only) = (list_log(backend)?, backend.is_read_only());
         let mut segment = match is_read_only {
             true => Self::recover(backend, base, Place::Last, false, options)?.segment,
-            false => Self::recover_or_create(backend, base, options)?,
+            false => {
+                for replaced in names.iter().filter_map(|name| replacement_target(name)) {
+                    settle_replacement(backend, replaced)?;
+                }
+                Self::recover_or_create(backend, base, options)?
+            }
         };
         // No lock keeps a second segment from truncating or overwriting these files.
         let files = Arc::get_mut(&mut segment.files).expect("a new segment has no readers");
@@ -76,11 +82,6 @@ impl<B: Backend> Segment<B> {
     }
 
     fn recover_or_create(backend: &B, base: Offset, options: &Options) -> Result<Self, BoxedError> {
-        let names = backend.list();
-        let names = names.map_err(|e| Error::io("list", backend.name(), e))?;
-        for replaced in names.iter().filter_map(|name| replacement_target(name)) {
-            settle_replacement(backend, replaced)?;
-        }
         let segment = match Self::recover(backend, base, Place::Last, true, options) {
             Err(e) if e.is_not_found() => Self::create(backend, base, options)?,
             Ok(opened) if !opened.takes_appends => {

@@ -24,7 +24,7 @@ use super::{
     Access, Backend, BackendFile,
     replace::{replace_by_cut_copy, write_cut_copy},
 };
-use crate::{Error, Limitation, Result};
+use crate::{Error, Limitation, Result, file_names};
 #[cfg(unix)]
 use crate::{Tail, Views};
 
@@ -106,8 +106,8 @@ impl FsBackend {
     ///
     /// # Errors
     ///
-    /// [`Error::Locked`] if another writer has the directory open, [`Error::Io`] if it cannot be created or locked, or is
-    /// an unfinished copy.
+    /// [`Error::Locked`] if another writer has the directory open, [`Error::Io`] if it cannot be created or locked, is
+    /// an unfinished copy, or has a newer format.
     pub fn open(directory: impl AsRef<Path>) -> Result<Self> {
         let directory = directory.as_ref();
         Self::make_directory(directory)?;
@@ -129,6 +129,14 @@ impl FsBackend {
         };
         let opened = Self::new(directory, PREPARE_BYTES, Some(lock));
         Ok(opened.map_err(|e| Error::io("open directory", show(directory), e))?)
+    }
+
+    /// Fails if the log in a directory has a newer format. For code that uses the directory without opening the log.
+    #[doc(hidden)]
+    pub fn check_format(directory: &Path) -> Result<()> {
+        let found = fs::symlink_metadata(directory.join(file_names::FORMAT_FILE));
+        let has_file = found.is_ok_and(|it| !it.is_dir());
+        Ok(file_names::check_format(show(directory), has_file)?)
     }
 
     /// Opens a directory for reading only. This takes no lock, so a writer may have it open too.

@@ -31,6 +31,7 @@ mod leading;
 mod maintenance_faults;
 mod maintenance_limits;
 mod missing;
+mod newer_format;
 mod not_yet;
 mod open_files;
 mod outbox_cursor;

@@ -67,13 +67,16 @@ impl Unfinished {
     /// [`Error::InvalidArgument`] when the destination is a file, a symbolic link or a directory that is not empty,
     /// when it lies within the log's own directory, or when another copy to it is in progress; [`Error::Io`].
     pub fn begin(source: impl AsRef<Path>, destination: impl AsRef<Path>) -> Result<Self> {
-        let source = source.as_ref();
-        let (place, found) = check_destination(source, destination.as_ref())?;
+        let (source, destination) = (source.as_ref(), destination.as_ref());
+        FsBackend::check_format(source)?;
+        FsBackend::check_format(destination)?;
+        let (place, found) = check_destination(source, destination)?;
         let place = FsBackend::anchored(&place);
         let owner = Model::of(source)?;
         let mut directory = place.clone();
         if found.is_none() {
             directory = unfinished_name(&place);
+            FsBackend::check_format(&directory)?;
             // A directory that holds the source is missing only if it has just been moved. Do not create it again.
             if !FsBackend::anchored(source).starts_with(parent_of(&place)) {
                 FsBackend::make_directory(parent_of(&place))?;

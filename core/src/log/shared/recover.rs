@@ -13,6 +13,7 @@ use crate::{
     segment::{
         CompareAhead, Opened, Place, Segment, remove_files, settle_replacement, sync_directory,
     },
+    storage::list_log,
 };
 
 /// The opened segments of a log.
@@ -36,8 +37,7 @@ pub(crate) struct Listing {
 
 impl Listing {
     pub(crate) fn now<B: Backend>(backend: &B) -> Result<Self, BoxedError> {
-        let names = backend.list();
-        let mut names = names.map_err(|e| Error::io("list", backend.name(), e))?;
+        let mut names = list_log(backend)?;
         // A writer replaces one file at a time.
         if let Some(replaced) = names.iter().find_map(|name| replacement_target(name))
             && !names.iter().any(|name| name == replaced)

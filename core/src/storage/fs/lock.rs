@@ -28,10 +28,12 @@ impl DirectoryLock {
     /// # Errors
     ///
     /// [`Error::Locked`] if another writer holds the lock, [`Error::Journaled`] if a server's journal may hold records
-    /// of this log, [`Error::Io`] if locking fails.
+    /// of this log, [`Error::Io`] if locking fails or the log has a newer format.
     #[cfg(not(target_os = "wasi"))]
     pub fn acquire(directory: impl AsRef<Path>) -> Result<Self> {
         let directory = directory.as_ref();
+        // Check before locking, which may create a file.
+        super::FsBackend::check_format(directory)?;
         let failed = |action, e: std::io::Error| match e.kind() {
             std::io::ErrorKind::WouldBlock => Error::Locked {
                 directory: show(directory),
