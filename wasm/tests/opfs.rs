@@ -3,6 +3,8 @@
 mod browser;
 #[path = "opfs/failures.rs"]
 mod failures;
+#[path = "opfs/newer_format.rs"]
+mod newer_format;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

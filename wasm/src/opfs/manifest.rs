@@ -3,6 +3,7 @@
 
 use std::{collections::BinaryHeap, io};
 
+use proglog::format::FORMAT_FILE;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The number of manifest copies, each in its own file. The last flushed copy survives a power cut, and is not
@@ -219,8 +220,13 @@ pub enum Found {
 ///
 /// # Errors
 ///
-/// All copies are damaged or empty, and the directory is not new.
+/// [`io::ErrorKind::InvalidData`] if all copies are damaged or empty, and the directory is not new.
+/// [`io::ErrorKind::Unsupported`] if a copy or the log has a newer format.
 pub fn find(copies: &[Vec<u8>; COPIES], has_files: bool) -> io::Result<Found> {
+    // One copy is enough: the others may be out of date, and opening would overwrite it with one of them.
+    if copies.iter().any(|bytes| has_newer_version(bytes)) {
+        return Err(newer_format());
+    }
     let whole = copies.iter().enumerate().filter_map(|(copy, bytes)| {
         let manifest = Manifest::decode(bytes)?;
         Some(Found::Manifest { copy, manifest })
@@ -230,6 +236,12 @@ pub fn find(copies: &[Vec<u8>; COPIES], has_files: bool) -> io::Result<Found> {
         Found::Nothing => 0,
     });
     if let Some(latest) = latest {
+        // The core checks this too, but opening the directory already writes and removes files.
+        if let Found::Manifest { manifest, .. } = &latest
+            && manifest.files.iter().any(|(name, _)| name == FORMAT_FILE)
+        {
+            return Err(newer_format());
+        }
         return Ok(latest);
     }
     // Treat the directory as new if its first manifest write never finished. Then there is at most one non-empty copy
@@ -243,4 +255,18 @@ pub fn find(copies: &[Vec<u8>; COPIES], has_files: bool) -> io::Result<Found> {
         "all three copies of the manifest are damaged, so the log's files cannot be identified; they were not changed: \
          restore an export, or delete the log",
     ))
+}
+
+/// Returns whether a copy has a newer version. If a known version would make it whole, only that byte is damaged.
+fn has_newer_version(bytes: &[u8]) -> bool {
+    let Some([version, rest @ ..]) = bytes.strip_prefix(&MAGIC) else {
+        return false;
+    };
+    let is_whole_as = |known| Manifest::decode(&[&MAGIC[..], &[known], rest].concat()).is_some();
+    *version > VERSION && !(VERSION_OF_NUMBERS..=VERSION).any(is_whole_as)
+}
+
+fn newer_format() -> io::Error {
+    let why = "they have a newer format; upgrade proglog";
+    io::Error::new(io::ErrorKind::Unsupported, why)
 }
