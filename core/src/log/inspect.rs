@@ -120,6 +120,12 @@ impl<B: Backend> Log<B> {
         self.shared.status.is_read_only()
     }
 
+    /// Returns the default durability of appends: see [`Options::durability`](crate::Options::durability()).
+    #[must_use]
+    pub fn durability(&self) -> crate::Durability {
+        self.shared.directory.options().durability
+    }
+
     /// Checks whether a write or sync has failed, including one in the background. Takes no lock.
     ///
     /// # Errors

@@ -16,6 +16,7 @@ pub(crate) fn cases() -> Vec<Case> {
         a_reader_does_not_make_a_log,
         a_clock_gives_the_times_that_are_missing,
         weaker_durability_holds_the_same,
+        a_log_tells_its_durability,
         dropping_a_log_closes_it,
     ];
     let on_directories = cases![
@@ -164,6 +165,20 @@ fn weaker_durability_holds_the_same(subject: &dyn Subject) {
     );
     assert_eq!(log.read(Offset(41)).unwrap().value(), b"after the sync");
     log.close().unwrap();
+}
+
+fn a_log_tells_its_durability(subject: &dyn Subject) {
+    for durability in [
+        Durability::Synced,
+        Durability::Written,
+        Durability::Buffered,
+    ] {
+        let log = subject
+            .open(Mode::Write, options().durability(durability))
+            .unwrap();
+        assert_eq!(log.durability(), durability);
+        log.close().unwrap();
+    }
 }
 
 fn dropping_a_log_closes_it(subject: &dyn Subject) {

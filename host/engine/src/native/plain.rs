@@ -3,8 +3,8 @@
 use std::{iter, num::NonZero, ops::Range, time::Duration};
 
 use proglog::{
-    AppendOptions, Backend, Frames, GapCause, Limitation, Location, Log, NewRecord, Next, Offset,
-    Record, Report, SegmentReport,
+    AppendOptions, Backend, Durability, Frames, GapCause, Limitation, Location, Log, NewRecord,
+    Next, Offset, Record, Report, SegmentReport,
 };
 
 use crate::{
@@ -58,6 +58,10 @@ where
 
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
         Box::new(Log::subscribe(self, from))
+    }
+
+    fn durability(&self) -> Durability {
+        Log::durability(self)
     }
 
     fn clock_ahead(&self) -> Option<Duration> {
