@@ -64,6 +64,14 @@ export function receiveError({ kind, message, conflict }) {
   return new ProglogError(kind, message, conflict);
 }
 
+/** The file that marks a log of a newer format; see core/FORMAT.md. */
+export const FORMAT_FILE = "proglog.format";
+
+/** Returns the error for a log that has the {@link FORMAT_FILE}. It has the same kind as the core's. @param {string} log */
+export function newerFormat(log) {
+  return new ProglogError("Io", `${log} has a newer format, as its file ${FORMAT_FILE} shows; upgrade proglog`);
+}
+
 /** Converts a name from snake_case to camelCase. @param {string} name */
 export function camelCase(name) {
   return name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());

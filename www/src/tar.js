@@ -1,6 +1,6 @@
 // Writes and reads tar archives of a directory, in the format that every tar can read: ustar of POSIX.1-1988.
 
-import { ProglogError } from "./error.js";
+import { FORMAT_FILE, ProglogError, newerFormat } from "./error.js";
 
 const BLOCK_BYTES = 512;
 const NAME_BYTES = 100;
@@ -50,12 +50,13 @@ export function end() {
  *
  * @param {Blob} archive
  * @returns {Promise<Map<string, Blob>>}
- * @throws {ProglogError} if this is not a tar archive, or does not have exactly one log
+ * @throws {ProglogError} if this is not a tar archive, or does not have exactly one log of a known format
  */
 export async function filesOf(archive) {
   /** @type {Map<string, Blob>} */
   const files = new Map();
   for await (const { name, contents } of entries(archive)) {
+    if (name === FORMAT_FILE) throw newerFormat("the log in the archive");
     if (files.has(name)) {
       throw new ProglogError("Corrupt", `the archive has "${name}" twice; make an archive of the log's directory alone`);
     }

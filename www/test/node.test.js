@@ -18,6 +18,7 @@ import { LogBase } from "../src/base.js";
 import { Log, ProglogError } from "../src/node.js";
 import { lock } from "../src/node/lock.js";
 import { Wasi } from "../src/node/wasi.js";
+import * as tar from "../src/tar.js";
 import { PROGRAM, Scratch, Server, nativeStore } from "./program.js";
 import { runVector } from "./vectors.js";
 
@@ -148,6 +149,29 @@ test("an archive of an unfinished copy is refused", async () => {
   writeFileSync(join(directory, "proglog.unfinished"), "");
   await assert.rejects(Log.import(`${directory}-copy`, await log.export()), { kind: "Corrupt", message: /unfinished copy/ });
   await log.close();
+});
+
+test("a log of a newer format is not opened, deleted or imported", async () => {
+  const parent = join(scratch.path, "newer");
+  const directory = join(parent, "log");
+  // A directory of that name is no mark.
+  mkdirSync(join(directory, "proglog.format"), { recursive: true });
+  const log = await Log.open(directory);
+  await log.append("one");
+  fs.rmdirSync(join(directory, "proglog.format"));
+  writeFileSync(join(directory, "proglog.format"), "");
+  const archive = await log.export();
+  await log.close();
+  writeFileSync(join(directory, "0.store.cut"), "a leftover");
+  const files = () => readdirSync(directory).map((name) => [name, readFileSync(join(directory, name))]);
+  const [before, refusal] = [files(), { kind: "Io", message: /newer format.*upgrade proglog/ }];
+  await assert.rejects(Log.open(directory), refusal);
+  await assert.rejects(Log.delete(directory), refusal);
+  await assert.rejects(Log.import(join(parent, "copy"), archive), refusal);
+  // A newer format may have no stores.
+  await assert.rejects(Log.import(join(parent, "copy"), new Blob([tar.header("proglog.format", 0), tar.end()])), refusal);
+  assert.deepEqual(files(), before);
+  assert.deepEqual(readdirSync(parent), ["log"]);
 });
 
 test("an import keeps its directory private, follows a link, and obeys `lock`", { skip: IS_WINDOWS && "needs Unix" }, async (t) => {

@@ -22,7 +22,7 @@ import {
 import { basename, dirname, join } from "node:path";
 
 import { checkName, invalid } from "../check.js";
-import { ProglogError } from "../error.js";
+import { FORMAT_FILE, ProglogError, newerFormat } from "../error.js";
 import { LOCK_FILE, lock } from "./lock.js";
 import { IS_WINDOWS, checkUnheld, isFileName, removeAll, syncDirectory, unlink, whileHeld } from "./system.js";
 import { exists, list } from "./wasi.js";
@@ -54,6 +54,7 @@ export class DiskFiles {
    */
   static open(directory, isLocked) {
     makeDirectory(directory);
+    checkFormat(directory);
     const files = new DiskFiles(directory, isLocked ? lock(directory) : undefined);
     try {
       checkComplete(directory);
@@ -199,6 +200,12 @@ export function checkDirectory(directory) {
   if (/** @type {string} */ (directory).includes("\0")) throw invalid("the directory path contains a NUL character; give another path");
 }
 
+/** Throws if the log has a newer format. Call it before locking, which may create a file. @param {string} directory */
+function checkFormat(directory) {
+  const file = join(directory, FORMAT_FILE);
+  if (existsSync(file) && !lstatSync(file).isDirectory()) throw newerFormat(directory);
+}
+
 /**
  * Throws if the directory may lack records: it is an unfinished copy, or a stream whose newest records may be in a
  * server's journal. core/src/storage/fs makes the same checks.
@@ -262,6 +269,7 @@ export function deleteFiles(directory) {
   if (found.isSymbolicLink()) {
     throw invalid(`${directory} is a symbolic link; delete the log by the path of its directory, then remove the link`);
   }
+  checkFormat(directory);
   const held = lock(directory);
   try {
     removeFiles(directory);
