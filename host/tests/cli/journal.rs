@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-use proglog::{Limitation, Log, NewRecord, Options};
+use proglog::{Limitation, Log, NewRecord, Options, format::FORMAT_FILE};
 use proglog_harness::{Running, eventually};
 use proglog_host::{EngineKind, ErrorKind, Home, Mirror, metadata, snapshot_streams};
 use rustix::process::{Pid, Signal, WaitOptions, waitpid};
@@ -18,6 +18,7 @@ use serde_json::json;
 
 use crate::{
     crowd::{Crowd, assert_stored, stored},
+    newer_format::{assert_refused, tree},
     program::{failed, flip_a_bit, json_lines, on_both_engines, proglog},
     served::Site,
 };
@@ -39,6 +40,7 @@ on_both_engines!(
     a_carried_creation_stays_in_two_files,
     no_copy_has_a_stream_that_only_the_journal_has_deleted,
     a_stream_that_cannot_be_read_at_the_start_waits_for_the_next,
+    the_journal_keeps_the_records_of_a_newer_format,
     a_stream_that_hangs_stops_no_checkpoint,
     few_new_streams_need_no_journal,
     a_quiet_server_lets_a_direct_writer_in,
@@ -737,6 +739,35 @@ fn a_stream_that_cannot_be_read_at_the_start_waits_for_the_next(engine: &str) {
     fs::rename(&kept, &config).unwrap();
     assert_eq!(site.append(&old, r#""refused""#), 500);
     site.kill_and_start();
+    assert_eq!(site.read(&old), r#"["first","second","third"]"#);
+}
+
+fn the_journal_keeps_the_records_of_a_newer_format(engine: &str) {
+    let Frozen { mut site, old, new } = Frozen::killed(engine);
+    let parts = fs::read_dir(site.file(".journal", "")).unwrap();
+    let mut parts = parts.map(|it| it.unwrap().path());
+    let mark = parts.find(|it| it.is_dir()).unwrap().join(FORMAT_FILE);
+    fs::write(&mark, "").unwrap();
+    for verb in ["checkpoint", "repair"] {
+        assert_refused(&site, &site.dir.join("streams"), verb, &[&site.dir]);
+    }
+    fs::remove_file(mark).unwrap();
+
+    // Without the mark, a stream that has no store would count as lost, and its records would be set aside.
+    let [stream, store, renamed, mark] =
+        ["", "0.store", "0.newer", FORMAT_FILE].map(|it| site.file(&old, it));
+    fs::rename(&store, &renamed).unwrap();
+    fs::write(&mark, "").unwrap();
+    let before = tree(&stream);
+    assert_refused(&site, &stream, "checkpoint", &[&site.dir]);
+    site.start();
+    assert_eq!(site.append(&new, r#""later""#), 204);
+    assert_eq!(site.append(&old, r#""refused""#), 500);
+    site.end(Signal::TERM);
+    assert_eq!(tree(&stream), before);
+    fs::rename(renamed, store).unwrap();
+    fs::remove_file(mark).unwrap();
+    site.start();
     assert_eq!(site.read(&old), r#"["first","second","third"]"#);
 }
 

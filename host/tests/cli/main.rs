@@ -34,6 +34,7 @@ mod interrupted;
 mod journal;
 mod journal_kills;
 mod lost_files;
+mod newer_format;
 mod owner;
 mod pages;
 mod pipes;

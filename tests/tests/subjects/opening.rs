@@ -1,7 +1,7 @@
 //! A log can be open for one writer and for many readers. These tests show what each of them may do, and that every
 //! engine opens the logs of the others.
 
-use proglog::{Clock, Durability, NewRecord, Offset, Options};
+use proglog::{Clock, Durability, NewRecord, Offset, Options, format::FORMAT_FILE};
 use proglog_host::{Engine, ErrorKind, Mode};
 use proglog_tests::{
     cases,
@@ -18,6 +18,7 @@ pub(crate) fn cases() -> Vec<Case> {
         weaker_durability_holds_the_same,
         a_log_tells_its_durability,
         dropping_a_log_closes_it,
+        a_newer_format_is_refused,
     ];
     let on_directories = cases![
         two_writers_are_one_too_many,
@@ -179,6 +180,38 @@ fn a_log_tells_its_durability(subject: &dyn Subject) {
         assert_eq!(log.durability(), durability);
         log.close().unwrap();
     }
+}
+
+fn a_newer_format_is_refused(subject: &dyn Subject) {
+    let writer = subject.open(Mode::Write, options()).unwrap();
+    append(&*writer, "a");
+    writer.close().unwrap();
+    let reader = subject.open(Mode::Read, options()).unwrap();
+    // Opening would otherwise truncate, rename or remove each of these.
+    let others = ["1.store", "0.store.cut", "2.store.next", "9.index"];
+    for name in others.into_iter().chain([FORMAT_FILE]) {
+        subject.write(name, &[0xa5; 100]);
+    }
+    let assert_refused = |call: &dyn Fn() -> proglog_host::Result<()>| {
+        let before = subject.files();
+        let error = call().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Io, "{error}");
+        assert!(error.to_string().ends_with("upgrade proglog"), "{error}");
+        assert_eq!(subject.files(), before);
+    };
+    let assert_not_opened = || {
+        for mode in [Mode::Write, Mode::Read] {
+            assert_refused(&|| subject.open(mode, options()).map(drop));
+        }
+    };
+    assert_refused(&|| reader.refresh());
+    reader.close().unwrap();
+    assert_not_opened();
+    // A newer format may have no file that this version knows.
+    for name in others.into_iter().chain(["0.store", "0.index"]) {
+        subject.remove(name);
+    }
+    assert_not_opened();
 }
 
 fn dropping_a_log_closes_it(subject: &dyn Subject) {

@@ -160,13 +160,16 @@ impl Config {
         }
     }
 
-    /// Reads the file of a stream. Returns `None` if this is not the home of a stream.
+    /// Reads the file of a stream. Returns `None` if this is not the home of a stream. Fails if its log has a newer
+    /// format, so that the stream is neither served, nor expired, nor deleted.
     pub(crate) fn read(home: &Home) -> Result<Option<Self>> {
+        home.check_format()?;
         Self::checked(home.read_json(CONFIG_FILE)?, home)
     }
 
     /// Reads a file that a checkpoint may have been writing. Returns `None` if it is missing or incomplete.
     pub(crate) fn read_if_whole(home: &Home) -> Result<Option<Self>> {
+        home.check_format()?;
         let content = home.backend.read(CONFIG_FILE)?;
         content.map_or(Ok(None), |it| Self::parse(&it, home))
     }

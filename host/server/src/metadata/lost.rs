@@ -1,6 +1,7 @@
 //! Finds the files of a stream that are missing or unreadable, and the records that its log has lost from its end.
 //!
-//! The server, `verify`, `repair` and `snapshot` share these checks, so that they agree on what is damage.
+//! The server, `verify`, `repair` and `snapshot` share these checks, so that they agree on what is damage. A log of a
+//! newer format may have other files, so nothing counts as missing from it.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
@@ -10,7 +11,7 @@ use std::{
 };
 
 use proglog::{
-    Offset, Options,
+    FsBackend, Offset, Options,
     format::{ENTRY_BYTES, INDEX_SUFFIX, STORE_SUFFIX, base_in_name},
 };
 use proglog_engine::numbers::StreamId;
@@ -111,6 +112,7 @@ pub(crate) fn has_no_store(disk: &dyn Disk, path: &Path) -> bool {
     // Nearly all streams still have their first segment, which saves a listing.
     disk.identity(&path.join("0.store")).is_none()
         && (disk.names(path)).is_ok_and(|it| last_base(&it, STORE).is_none())
+        && FsBackend::check_format(path).is_ok()
 }
 
 pub(crate) fn no_store(home: &Home) -> Error {
@@ -145,6 +147,7 @@ pub(crate) fn short_log(Range { start, end }: &Range<Offset>) -> Error {
 
 /// Returns the damage if a stream, whose directory has these files, lacks its last store.
 pub(crate) fn lost_store(disk: &dyn Disk, home: &Home, names: &[String]) -> Option<Error> {
+    home.check_format().ok()?;
     let Some(store) = last_base(names, STORE) else {
         return Some(no_store(home));
     };
@@ -171,6 +174,7 @@ pub(crate) fn missing_store(disk: &dyn Disk, home: &Home) -> Option<Error> {
 
 /// Returns the damage if one of a stream's files cannot be read. Reads the first `bytes` bytes of each.
 pub(crate) fn unreadable_file(disk: &dyn Disk, path: &Path, bytes: usize) -> Option<Error> {
+    FsBackend::check_format(path).ok()?;
     let mut names = disk.names(path).ok()?;
     names.retain(|it| is_copied(it));
     names.sort();
@@ -221,6 +225,7 @@ pub(crate) fn has_hole(disk: &dyn Disk, path: &Path) -> Option<bool> {
 /// those that stay unreadable, and gives the log empty stores in place of the lost last ones. Returns
 /// whether all that it has changed is the access.
 pub(crate) fn mend_files(disk: &dyn Disk, home: &Home, path: &Path) -> Result<bool> {
+    home.check_format()?;
     let list = || disk.names(path).map_err(|it| failed("read", path, &it));
     if list().is_err() {
         allow_owner(path, 0o700)?;

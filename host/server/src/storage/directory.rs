@@ -72,6 +72,17 @@ impl ServerDirectory<'_> {
         Ok(entries)
     }
 
+    /// Fails if the log at `/` or an entry has a newer format. With `only`, checks no entry but that stream's.
+    pub(crate) fn check_formats(self, only: Option<&str>) -> Result<()> {
+        self.0.check_format()?;
+        let homes = match only {
+            Some(name) => Vec::from_iter(directory_name(name).map(|it| self.0.backend.stream(&it))),
+            // Ignore errors: the caller's own listing reports them.
+            None => self.0.backend.streams().unwrap_or_default(),
+        };
+        (homes.into_iter()).try_for_each(|it| Home::of(it).check_format())
+    }
+
     /// Durably removes the logs with these names, and the server's own files among them, such as the journal. Keeps
     /// `streams/` itself, which may be a mount point. Does nothing in a cluster.
     pub(crate) fn clear(self, logs: &BTreeSet<String>) -> Result<()> {

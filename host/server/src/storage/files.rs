@@ -6,6 +6,7 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
+use proglog::format::FORMAT_FILE;
 use proglog_engine::home::STREAMS;
 use serde::de::DeserializeOwned;
 
@@ -160,7 +161,7 @@ pub(crate) fn is_of_log(name: &str) -> bool {
 pub(crate) fn remove_lone_marker(directory: &Path) {
     let is_of_snapshot = |entry: fs::DirEntry| {
         let name = entry.file_name().to_string_lossy().into_owned();
-        is_segment_or(COPIED, &name) || name == STREAMS || name == manifest::FILE
+        is_segment_or(COPIED, &name) || [STREAMS, manifest::FILE, FORMAT_FILE].contains(&&*name)
     };
     let is_emptied = || fs::read_dir(directory).is_ok_and(|it| !it.flatten().any(is_of_snapshot));
     if directory.join(manifest::SIGN).exists() && is_emptied() {

@@ -142,9 +142,10 @@ pub fn unless_removed<T, E: From<Error>>(
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Io`] if a file has a newer format version. If the stream exists only in the journal
+/// [`ErrorKind::Io`] if the log or a file has a newer format. If the stream exists only in the journal
 /// so far, also the errors of [`wait_for_stream`].
 pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
+    FsBackend::check_format(directory)?;
     wait_for_files(directory)?;
     let journal = Observer::new(&directory.join(STREAMS));
     let loses = "the appends in the bytes that the disk cannot read";
@@ -237,6 +238,7 @@ pub fn repair_files(directory: &Path) -> Result<bool> {
 ///
 /// [`ErrorKind::Io`], and the errors of [`wait_for_stream`].
 pub fn repair(directory: &Path, damaged: &DamagedFile) -> Result<()> {
+    FsBackend::check_format(directory)?;
     wait_for_stream(directory)?;
     let (home, file) = (home_at(directory), damaged.file);
     match file {

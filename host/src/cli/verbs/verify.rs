@@ -98,6 +98,8 @@ impl Verify {
         unwritten.iter().for_each(|it| note(&it.to_string()));
         verdict.sound &= unwritten.is_empty();
         for directory in directories {
+            // Fail instead of reporting the stream as damaged.
+            proglog::FsBackend::check_format(&directory)?;
             let verified = metadata::unless_removed(&directory, || self.verify(&directory, true));
             if let Some(stream) = verified.unwrap_or_else(|it| Some(unchecked(&directory, it))) {
                 verdict.sound &= stream.sound;

@@ -7,7 +7,10 @@ use std::{
     sync::atomic::Ordering::SeqCst,
 };
 
-use proglog::format::{STORE_SUFFIX, base_in_name};
+use proglog::{
+    FsBackend,
+    format::{STORE_SUFFIX, base_in_name},
+};
 use proglog_engine::numbers::StreamId;
 
 use super::{
@@ -123,7 +126,8 @@ pub(super) fn unreadable_error(error: &Error, server: &str) -> Error {
     Error::new(ErrorKind::Io, message)
 }
 
-/// Returns `(number, is_being_removed)` for each part, in order. Returns `None` if there is no journal.
+/// Returns `(number, is_being_removed)` for each part, in order. Returns `None` if there is no journal. Fails if a part
+/// has a newer format, which would be read as damage.
 pub(super) fn list_parts(disk: &dyn Disk, journal: &Path) -> Result<Option<Vec<(u64, bool)>>> {
     let names = match disk.names(journal) {
         Err(error) if matches!(error.kind(), NotFound | NotADirectory) => return Ok(None),
@@ -136,6 +140,7 @@ pub(super) fn list_parts(disk: &dyn Disk, journal: &Path) -> Result<Option<Vec<(
             Error::new(ErrorKind::Io, message)
         })?,
     };
+    (names.iter()).try_for_each(|it| FsBackend::check_format(&journal.join(it)))?;
     let part_of = |name: &String| {
         let name = name.trim_end_matches('/');
         let number = name.strip_suffix(REMOVED).unwrap_or(name).parse::<i64>();

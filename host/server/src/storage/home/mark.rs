@@ -1,19 +1,28 @@
-//! The marker file of an unfinished copy, in any home: see [`CopyOwner`].
+//! The marker files for which a home is refused: that of an unfinished copy (see [`CopyOwner`]), and that of a newer format.
 
-use proglog::CopyOwner;
+use proglog::{CopyOwner, FsBackend};
 
 use super::Home;
 use crate::{Error, ErrorKind, Result};
 
 impl Home {
-    /// Checks that this home is not an unfinished copy. Opening a log in a directory checks that too.
+    /// Checks that this home is not an unfinished copy, and has no newer format. Opening a log in a directory checks
+    /// that too.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Io`] if the copy is unfinished; any error from reading the home.
+    /// [`ErrorKind::Io`] if the copy is unfinished or has a newer format; any error from reading the home.
     pub fn check_finished(&self) -> Result<()> {
+        self.check_format()?;
         let message = || format!("could not open {self}: {}", CopyOwner::REFUSAL);
         (self.mark()?).map_or(Ok(()), |_| Err(Error::new(ErrorKind::Io, message())))
+    }
+
+    /// Fails if this is the directory of a log with a newer format. Call it before judging or changing the log's files
+    /// without opening it: they may look damaged or missing.
+    pub(crate) fn check_format(&self) -> Result<()> {
+        let path = self.backend.path();
+        Ok(path.map_or(Ok(()), FsBackend::check_format)?)
     }
 
     /// Returns the content of the marker file, if it exists.

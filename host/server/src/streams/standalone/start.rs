@@ -12,8 +12,8 @@ use crate::{ErrorKind, Home, Mode, Result, log::Unreadable};
 const COMPARED_AT_START_MAX: usize = 256;
 
 impl Standalone {
-    /// Replays the journal, and loads the catalog if that is quick. Fails only if the cluster is unavailable or
-    /// the journal cannot be read.
+    /// Replays the journal, and loads the catalog if that is quick. Fails only if the cluster is unavailable,
+    /// the directory has a newer format, or the journal cannot be read.
     pub(in crate::streams) fn start(&mut self) -> Result<()> {
         let (started, found) = self.losses.collect_unreadable(|| self.replay_and_compare());
         self.unreadable.extend(found);
@@ -21,8 +21,11 @@ impl Standalone {
     }
 
     fn replay_and_compare(&self) -> Result<()> {
-        self.catalog.begin_run();
-        let count = self.replay.read(Unreadable::Refuse).inspect_err(|error| {
+        let replayed = self.settings.home.check_format().and_then(|()| {
+            self.catalog.begin_run();
+            self.replay.read(Unreadable::Refuse)
+        });
+        let count = replayed.inspect_err(|error| {
             self.losses.report_unreadable(error);
             self.replay.fail(error);
         })?;

@@ -84,8 +84,9 @@ pub struct Restored {
 /// # Errors
 ///
 /// These leave the directory unchanged: [`ErrorKind::Locked`] if a server uses it, [`ErrorKind::Corrupt`] if the snapshot
-/// is damaged or incomplete, [`ErrorKind::NotFound`] if it lacks the stream, and [`ErrorKind::InvalidArgument`]. After
-/// [`ErrorKind::Io`], the directory may be refused until the call is repeated.
+/// is damaged or incomplete, [`ErrorKind::NotFound`] if it lacks the stream, [`ErrorKind::InvalidArgument`], and
+/// [`ErrorKind::Io`] for a log of a newer format in either directory. After any other [`ErrorKind::Io`], the directory may
+/// be refused until the call is repeated.
 pub fn restore(
     snapshot: &Path,
     server: &Path,
@@ -147,15 +148,19 @@ impl Restore<'_> {
     fn run(&self, snapshot: &Path, staging: Option<&Staging>) -> Result<Restored> {
         let Self { server, stream, .. } = *self;
         let from = Home::directory(EngineKind::Native, snapshot);
+        let to = Home::directory(EngineKind::Native, server);
+        to.check_format()?;
         remove_lone_marker(server);
         check_places(snapshot, server)?;
         let lock = || staging.is_none().then(|| lock_server(server)).transpose();
         let early_lock = server.exists().then(lock).transpose()?;
         from.check_finished()?;
+        ServerDirectory(&from).check_formats(stream)?;
         check_server(snapshot)?;
         let is_whole = check_whole(&from, stream, self.may_be_incomplete)?;
         let outdated = find_outdated(&from, stream)?;
         let one = find_stream(&from, stream, &outdated)?;
+        ServerDirectory(&to).check_formats(one.as_ref().map(|it| &*it.1.name))?;
         for file in outdated.iter().filter(|it| !it.ends_with('/')) {
             if !staging::contains(server, snapshot) {
                 drop(early_lock);
@@ -201,7 +206,10 @@ impl Restore<'_> {
     fn make_room(&self) -> Result<()> {
         let to = Home::directory(EngineKind::Native, self.server);
         match self.stream.is_none() && strays_in_mark(&to)?.is_some() {
-            true => remove_logs(&to, &replaced_entries(&to, &[])?, &[]),
+            true => {
+                ServerDirectory(&to).check_formats(None)?;
+                remove_logs(&to, &replaced_entries(&to, &[])?, &[])
+            }
             false => Ok(()),
         }
     }

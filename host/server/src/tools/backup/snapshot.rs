@@ -110,6 +110,8 @@ impl DirectoryCopy {
     /// Begins a copy in a directory that may have files.
     pub(crate) fn within(from: Source, to: &Path) -> Result<Self> {
         let home = Home::on_disk(Arc::clone(&from.disk), to.to_owned());
+        from.home.check_format()?;
+        ServerDirectory(&home).check_formats(None)?;
         let (mark, streams) = (home.mark()?, ServerDirectory(&home).scan()?);
         let identity = |path| from.disk.identity(path);
         let is_own = identity(to).is_some_and(|it| Some(it) == identity(&from.path));

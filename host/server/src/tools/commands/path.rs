@@ -5,6 +5,7 @@ use std::{
     path::{self, Component, Path, PathBuf, is_separator},
 };
 
+use proglog::FsBackend;
 use proglog_engine::remote::StreamSettings;
 
 use super::{
@@ -240,4 +241,5 @@ fn has_log(directory: &Path) -> bool {
     names
         .iter()
         .any(|it| it == CONFIG_FILE || lost::is_of_segment(it))
+        || FsBackend::check_format(directory).is_err()
 }

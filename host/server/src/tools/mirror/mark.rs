@@ -16,6 +16,7 @@ pub(super) struct UnfinishedMark {
 impl UnfinishedMark {
     /// Reads the marker file. Fails if it exists and was not written by a mirror.
     pub(super) fn read(copy: &Home) -> Result<Self> {
+        copy.check_format()?;
         let mark = copy.mark()?;
         if mark.as_ref().is_some_and(|it| it != WRITER.as_bytes()) {
             copy.check_finished()?;

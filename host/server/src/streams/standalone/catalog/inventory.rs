@@ -69,6 +69,7 @@ impl Inventory {
     /// Returns the present inventory of the stream in `home`, or `None` if its directory has no stream or cannot be read.
     pub(super) fn renewed(self, disk: &dyn Disk, home: &Home) -> Option<Self> {
         let path = home.backend.path()?;
+        home.check_format().ok()?;
         let names = disk.names(path).ok()?;
         let has = |file: &str| names.iter().any(|it| it == file);
         let first = lost::first_base(&names).filter(|_| has(CONFIG_FILE))?;

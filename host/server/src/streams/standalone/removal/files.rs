@@ -140,6 +140,7 @@ impl RemovedFiles {
             return Ok(());
         };
         self.server.backend.check_in_charge()?;
+        home.check_format()?;
         let entry = Entry { home: home.clone() };
         let mut removed = removed_name(&entry.directory_name(), config, now_ms);
         if let Some(first) = first.filter(|it| it.id != removed.id) {

@@ -100,6 +100,8 @@ impl Source {
 
     /// Captures a stream, even a damaged one. Returns `None` if it is missing or is removed meanwhile.
     pub(super) fn capture_stream(&self, out: &mut dyn Output) -> Result<Option<Captured>> {
+        // A salvage would copy only the files that this version knows, and so drop the mark of a newer format.
+        self.home.check_format()?;
         self.capture_readable(out).or_else(|error| {
             let config = Config::read_if_whole(&self.home);
             if matches!(config, Ok(Some(it)) if it.is_deleted) || self.is_gone() {
