@@ -396,11 +396,11 @@ impl<F: BackendFile> Scan<'_, F> {
         let position = scanned.end;
         let first = scanned.next;
         let length = self.window.length();
-        let found = self.next_record(position, first)?;
         let promised = match end {
             End::MayBeTorn { confirmed } => confirmed,
             End::Sealed { gap_from, .. } => gap_from,
         };
+        let found = self.next_record(position, first, first < promised)?;
         let is_readable = |end| !self.window.store().has_unreadable(position..end);
         // The bytes are a torn tail if they cannot contain acknowledged records and no valid record follows. In the
         // last segment, an unreadable sector rules that out, because it might hide valid records. In a sealed segment,

@@ -26,6 +26,7 @@ mod hard_links;
 mod held_bytes;
 mod holes;
 mod hooked;
+mod intact_records;
 mod large_batches;
 mod leading;
 mod maintenance_faults;

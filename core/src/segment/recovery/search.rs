@@ -1,6 +1,9 @@
 //! Searches for records after bad bytes.
 
+use std::ops::Range;
+
 use bytes::Bytes;
+use prost::encoding::{WireType, decode_varint};
 
 use super::{Scan, window::WINDOW_BYTES};
 use crate::{
@@ -25,6 +28,14 @@ pub(super) enum After {
     Nothing { zeros: bool },
 }
 
+/// Where a bad frame ends. Bytes before that may be a value that looks like records.
+#[derive(Clone, Copy)]
+struct Extent {
+    end: u64,
+    /// Whether a checksum proves it. Otherwise the frame only claims to end there.
+    is_proven: bool,
+}
+
 /// This many bytes of a frame are enough to read the length of its first field.
 const HEAD_BYTES: usize = LENGTH_BYTES + 1 + 10;
 
@@ -34,6 +45,9 @@ const NUMBERS_BYTES_MAX: u64 = 128;
 /// The minimum charge to `budget_bytes` for a read outside the window.
 const READ_COST_BYTES: u64 = 512;
 
+/// The charge to `budget_bytes` for skipping one field.
+const FIELD_COST_BYTES: u64 = 16;
+
 /// Returns how many bytes a search may read. This is far more than ordinary damage needs, but bounds the time spent on
 /// crafted input.
 pub(super) fn search_budget_bytes(length: u64) -> u64 {
@@ -41,26 +55,35 @@ pub(super) fn search_budget_bytes(length: u64) -> u64 {
 }
 
 impl<F: BackendFile> Scan<'_, F> {
-    /// Searches for a record after the bad bytes at `start`, where the record `expected` should be.
+    /// Searches for a record after the bad bytes at `start`, where the record `expected` should be. `is_confirmed` tells
+    /// whether that record was synced, so that the bytes cannot be a torn write.
     pub(super) fn next_record(
         &mut self,
         start: u64,
         expected: Offset,
+        is_confirmed: bool,
     ) -> Result<After, BoxedError> {
-        let found = self.some_next_record(start, expected)?;
+        if start >= self.zeros_from()? {
+            return Ok(After::Nothing { zeros: true });
+        }
+        let extent = self.extent(start)?;
+        let found = self.some_next_record(start, expected, extent, is_confirmed)?;
         if let After::Record { position, offset } = found {
-            let before = self.next_record_before(start, expected, (position, offset))?;
+            let before = self.next_record_before(start, expected, extent, (position, offset))?;
             let (position, offset) = before.unwrap_or((position, offset));
             return Ok(After::Record { position, offset });
         }
         Ok(found)
     }
 
-    fn some_next_record(&mut self, start: u64, expected: Offset) -> Result<After, BoxedError> {
+    fn some_next_record(
+        &mut self,
+        start: u64,
+        expected: Offset,
+        extent: Extent,
+        is_confirmed: bool,
+    ) -> Result<After, BoxedError> {
         let zeros_from = self.zeros_from()?;
-        if start >= zeros_from {
-            return Ok(After::Nothing { zeros: true });
-        }
         if let Some((position, offset)) = self.next_record_of_index(start, expected)? {
             return Ok(After::Record { position, offset });
         }
@@ -72,50 +95,66 @@ impl<F: BackendFile> Scan<'_, F> {
             return Ok(After::Record { position, offset });
         }
         let length = self.window.length();
-        let claimed_end = self.claimed_end(start)?;
-        if claimed_end > length && self.is_checked_with_length(start, length - start)? {
+        if extent.is_proven && extent.end == length && self.claimed_end(start)? > length {
             return Ok(After::Misplaced { records: 1 });
         }
         // If a record with the next offset starts exactly where the bad frame should end, accept it as the next record.
         // Anywhere earlier it could be a part of the bad frame's value.
         let said_end = self.said_end(start)?;
-        for position in [claimed_end, said_end] {
-            if position < length
-                && let Some(offset) = self.frame_after(start, expected, position)?
-                && offset == expected.next()
-            {
-                return Ok(After::Record { position, offset });
-            }
+        if !extent.is_proven
+            && said_end < length
+            && let Some(offset) = self.frame_after(start, expected, said_end)?
+            && offset == expected.next()
+        {
+            let position = said_end;
+            return Ok(After::Record { position, offset });
         }
-        let claimed_end = claimed_end.max(self.end_but_for_a_bit(start, expected, claimed_end)?);
-        let claimed_end = claimed_end.max(self.end_of_killed_append(start)?);
-        // A match before `claimed_end` may just be part of the bad frame's value. Accept one only if the bad frame,
-        // shortened to end at the match, is the expected record: then only its length was damaged. Once half the budget
-        // is spent, skip ahead to `claimed_end`.
+        let (mut from, unfinished) = match extent.is_proven {
+            true => (extent.end, 0..0),
+            false => (start + 1, self.fields_of_killed_append(start)?),
+        };
         let reserve = self.budget_bytes / 2;
-        let mut from = start + 1;
-        loop {
-            if from < claimed_end && self.budget_bytes <= reserve {
-                from = claimed_end;
-            }
-            let Some(at) = self.next_candidate(from, zeros_from)? else {
-                break;
-            };
-            if let Some(offset) = self.frame_after(start, expected, at)?
-                && (at >= claimed_end || self.is_record_with_length(start, at - start, expected)?)
-            {
-                return Ok(After::Record {
-                    position: at,
-                    offset,
-                });
-            }
-            if self.budget_bytes == 0 {
-                // Only crafted input can exhaust the budget. Report the bytes as damage, so that they are not cut off.
-                return Ok(After::Misplaced {
-                    records: most_records(length - start),
-                });
-            }
+        let mut is_first = true;
+        while let Some(at) = self.next_candidate(from, zeros_from)? {
             from = at + 1;
+            if unfinished.contains(&at) {
+                from = unfinished.end;
+            } else if at >= extent.end {
+                if let Some(offset) = self.frame_after(start, expected, at)? {
+                    let position = at;
+                    return Ok(After::Record { position, offset });
+                }
+                if self.budget_bytes == 0 {
+                    if !is_confirmed && self.shows_unwritten_space(start, expected, zeros_from)? {
+                        break;
+                    }
+                    // Report the bytes as damage, so that records among them are not cut off.
+                    let records = most_records(length - start);
+                    return Ok(After::Misplaced { records });
+                }
+            } else if self.budget_bytes <= reserve {
+                from = extent.end;
+            } else if let (end, Some(_)) = self.chain(at..extent.end, reserve)? {
+                // These frames may be a part of the bad frame's value. They are not if they last to its end, or if the
+                // store ends with them, and the checksum of a synced record precedes them: then it has lost bytes.
+                let outlasts = end >= extent.end && self.may_be_followed(end)?;
+                let follows_deletion = is_confirmed
+                    && is_first
+                    && end >= zeros_from
+                    && self.ends_in_checksum(start, at - start)?;
+                if let Some(offset) = self.frame_after(start, expected, at)?
+                    && (outlasts
+                        || follows_deletion
+                        || self.is_record_with_length(start, at - start, expected)?)
+                {
+                    let position = at;
+                    return Ok(After::Record { position, offset });
+                }
+                // Without a checksum, a few bytes can be a frame by chance, and may overlap a real one.
+                if self.ends_in_checksum(at, end - at)? {
+                    (from, is_first) = (end, false);
+                }
+            }
         }
         Ok(match self.misplaced_records(start)? {
             0 => After::Nothing { zeros: false },
@@ -123,12 +162,67 @@ impl<F: BackendFile> Scan<'_, F> {
         })
     }
 
-    /// Returns where the bad bytes at `start` end, if a process was killed while it encoded them into a mapped file.
-    /// Otherwise returns `start`.
+    /// Finds out where the bad frame at `start` ends.
+    fn extent(&mut self, start: u64) -> Result<Extent, BoxedError> {
+        let said_end = self.said_end(start)?;
+        // If only the length is damaged, intact fields begin near their usual place.
+        for fields in start..start + 2 * LENGTH_BYTES as u64 {
+            if let Some(end) = self.end_of_intact_fields(fields)? {
+                // If their own length precedes them, the bad bytes end before that.
+                let frame = fields.saturating_sub(LENGTH_BYTES as u64);
+                let is_whole = frame > start && self.said_end(frame)? == end;
+                let end = if is_whole { frame } else { end };
+                let is_proven = true;
+                return Ok(Extent { end, is_proven });
+            }
+        }
+        // A checksum field in its place supports the length, also if the record has lost or gained a byte.
+        let is_proven = false;
+        for end in [said_end, said_end.saturating_sub(1), said_end + 1] {
+            if self.ends_in_checksum(start, end.saturating_sub(start))?
+                && self.may_be_followed(end)?
+            {
+                return Ok(Extent { end, is_proven });
+            }
+        }
+        let end = self.claimed_end(start)?;
+        Ok(Extent { end, is_proven })
+    }
+
+    /// Returns where the fields from `start` on end, if they are a record with a valid checksum.
+    fn end_of_intact_fields(&mut self, start: u64) -> Result<Option<u64>, BoxedError> {
+        if !self.window.peek(start)?.is_some_and(is_field_tag) {
+            return Ok(None);
+        }
+        let Some((end, true)) = self.skip_fields(start..self.window.length())? else {
+            return Ok(None);
+        };
+        let fields = self.read_aside(start, end - start)?;
+        let frame = fields.map(|fields| [&(end - start).to_be_bytes(), &fields[..]].concat());
+        Ok(frame.filter(|frame| checksum_matches(frame)).map(|_| end))
+    }
+
+    /// Skips fields, without reading their contents, up to a checksum or the end of `bytes`. Returns where they end, and
+    /// whether the last one is a checksum. Returns `None` if the bytes are no such fields.
+    fn skip_fields(&mut self, bytes: Range<u64>) -> Result<Option<(u64, bool)>, BoxedError> {
+        let mut at = bytes.start;
+        while at < bytes.end && self.spend(FIELD_COST_BYTES) {
+            let mut head = [0; 20];
+            self.window.store().read_at(&mut head, at)?;
+            at = at.saturating_add(field_bytes(&head).unwrap_or(u64::MAX));
+            if head[0] == CHECKSUM && at <= bytes.end {
+                return Ok(Some((at, true)));
+            }
+        }
+        Ok((at == bytes.end).then_some((at, false)))
+    }
+
+    /// Returns the fields of the last frame, if a process was killed while it encoded the bad bytes at `start` into a
+    /// mapped file. Otherwise returns an empty range.
     ///
     /// The writer stores a frame's fields, then its length, and then the checksum of the frame before. So at most two
     /// frames are unfinished, the last one may have no length, and only zeros follow.
-    fn end_of_killed_append(&mut self, start: u64) -> Result<u64, BoxedError> {
+    fn fields_of_killed_append(&mut self, start: u64) -> Result<Range<u64>, BoxedError> {
         let last = match self.has_no_length_at(start)? {
             true => start,
             false => self.claimed_end(start)?,
@@ -136,7 +230,7 @@ impl<F: BackendFile> Scan<'_, F> {
         let zeros_from = self.zeros_from()?;
         // Larger frames are not written through a map.
         if last >= zeros_from || zeros_from - last > WINDOW_BYTES as u64 {
-            return Ok(start);
+            return Ok(0..0);
         }
         if last > start {
             let has_checksum = self.ends_in_checksum(start, last - start)?
@@ -146,7 +240,7 @@ impl<F: BackendFile> Scan<'_, F> {
                     .frame_aside(last)?
                     .is_some_and(|(it, _)| it.is_checked())
             {
-                return Ok(start);
+                return Ok(0..0);
             }
         }
         let end = match self.window.get(last, WINDOW_BYTES)?.split_first_chunk() {
@@ -156,12 +250,7 @@ impl<F: BackendFile> Scan<'_, F> {
             _ => self.claimed_end(last)?,
         };
         let is_last = end + NUMBERS_BYTES_MAX >= zeros_from && end <= self.window.length();
-        // Eight zeros alone claim nothing, because a length begins with zeros too.
-        Ok(if is_last && end > last + LENGTH_BYTES as u64 {
-            end
-        } else {
-            start
-        })
+        Ok(last + LENGTH_BYTES as u64..if is_last { end } else { 0 })
     }
 
     /// Searches between `start` and `end`, the position of record `found`, for a record that `some_next_record` missed
@@ -173,10 +262,10 @@ impl<F: BackendFile> Scan<'_, F> {
         &mut self,
         start: u64,
         expected: Offset,
+        extent: Extent,
         (end, found): (u64, Offset),
     ) -> Result<Option<(u64, Offset)>, BoxedError> {
-        let claimed_end = self.claimed_end(start)?;
-        if found == expected || (claimed_end == end && found == expected.next()) {
+        if found == expected || (extent.end == end && found == expected.next()) {
             return Ok(None);
         }
         // Reserve half of the budget for later searches through the index.
@@ -187,7 +276,7 @@ impl<F: BackendFile> Scan<'_, F> {
         {
             if let Some(offset) = self.frame_after(start, expected, at)?
                 && offset < found
-                && ((claimed_end..end).contains(&at) || self.leads_to(at, (end, found))?)
+                && (at >= extent.end || self.chain(at..end, 0)? == (end, Some(found)))
             {
                 return Ok(Some((at, offset)));
             }
@@ -210,24 +299,22 @@ impl<F: BackendFile> Scan<'_, F> {
         Ok(None)
     }
 
-    /// Returns whether `position..end` holds an unbroken chain of frames whose offsets lead up to `found`.
-    fn leads_to(
+    /// Follows frames with consecutive offsets that begin in `bytes`, while the budget exceeds `reserve`. Returns the
+    /// position and the offset after the last one.
+    fn chain(
         &mut self,
-        mut position: u64,
-        (end, found): (u64, Offset),
-    ) -> Result<bool, BoxedError> {
-        let mut next = None;
-        while position < end {
-            let Some((framed, whole)) = self.frame_aside(position)? else {
-                return Ok(false);
-            };
-            if next.is_some_and(|next| next != framed.first()) {
-                return Ok(false);
-            }
-            next = Some(framed.next());
-            position += whole;
+        bytes: Range<u64>,
+        reserve: u64,
+    ) -> Result<(u64, Option<Offset>), BoxedError> {
+        let (mut position, mut next) = (bytes.start, None);
+        while position < bytes.end
+            && self.budget_bytes > reserve
+            && let Some((framed, whole)) = self.frame_aside(position)?
+            && next.is_none_or(|next| next == framed.first())
+        {
+            (position, next) = (position + whole, Some(framed.next()));
         }
-        Ok(position == end && next == Some(found))
+        Ok((position, next))
     }
 
     /// Returns where the frame at `start` ends according to its length alone. Returns `start` if no frame can have this
@@ -241,31 +328,6 @@ impl<F: BackendFile> Scan<'_, F> {
         Ok(length.map_or(start, |length| {
             start.saturating_add(LENGTH_BYTES as u64 + length)
         }))
-    }
-
-    /// Returns where the frame at `start` ends, if it is the expected record with one flipped bit in its length and
-    /// ends after `end`. Otherwise returns `start`.
-    fn end_but_for_a_bit(
-        &mut self,
-        start: u64,
-        expected: Offset,
-        end: u64,
-    ) -> Result<u64, BoxedError> {
-        let head = self.window.get(start, LENGTH_BYTES)?;
-        let Some(length) = head.first_chunk().map(|length| u64::from_be_bytes(*length)) else {
-            return Ok(start);
-        };
-        for bit in 0..u64::BITS {
-            let whole = (length ^ (1 << bit)).saturating_add(LENGTH_BYTES as u64);
-            if whole <= RECORD_BYTES_LIMIT + LENGTH_BYTES as u64
-                && start.saturating_add(whole) > end
-                && self.ends_in_checksum(start, whole)?
-                && self.is_record_with_length(start, whole, expected)?
-            {
-                return Ok(start + whole);
-            }
-        }
-        Ok(start)
     }
 
     /// Returns where the frame at `start` claims to end. Returns `start` if its length is impossible or does not fit
@@ -352,7 +414,7 @@ impl<F: BackendFile> Scan<'_, F> {
         let after = position + whole;
         let comes_at_once = first == expected
             && framed.is_checked()
-            && position >= self.said_end(start)?
+            && !(start + LENGTH_BYTES as u64..self.said_end(start)?).contains(&position)
             && self.may_be_followed(after)?;
         if (lost == 0 && !comes_at_once)
             || lost > most_records(position - start)
@@ -398,12 +460,20 @@ impl<F: BackendFile> Scan<'_, F> {
             return Ok(None);
         };
         let whole = bytes as u64;
-        // Charge extra for a bad checksum: parsing then tries 40 bit flips, and hashes the frame for each.
-        let checked = self.ends_in_checksum(position, whole)?;
+        // Binary values have many plausible lengths. Their fields rule out nearly all, at far less cost than a checksum.
+        let fields = position + LENGTH_BYTES as u64..position + whole;
+        let found = self.skip_fields(fields.clone())?;
+        let Some((_, is_checked)) = found.filter(|&(end, _)| end == fields.end) else {
+            return Ok(None);
+        };
         let Some(frame) = self.read_aside(position, whole)? else {
             return Ok(None);
         };
-        if checked && !checksum_matches(&frame) && !self.spend(whole.saturating_mul(40)) {
+        // If a value only looks like a checksum at its end, parsing tries 40 bit flips, and hashes the frame for each.
+        if self.ends_in_checksum(position, whole)?
+            && !checksum_matches(&frame)
+            && (is_checked || !self.spend(whole.saturating_mul(40)))
+        {
             return Ok(None);
         }
         let framed = parse_framed(&frame);
@@ -422,14 +492,6 @@ impl<F: BackendFile> Scan<'_, F> {
             return Ok(false);
         }
         Ok(self.window.peek(position + whole - CHECKSUM_BYTES as u64)? == Some(CHECKSUM))
-    }
-
-    /// Returns whether the `whole` bytes from `position` on are a frame with a valid checksum, once the frame's length
-    /// is corrected.
-    fn is_checked_with_length(&mut self, position: u64, whole: u64) -> Result<bool, BoxedError> {
-        Ok(self
-            .with_length(position, whole)?
-            .is_some_and(|frame| checksum_matches(&frame)))
     }
 
     /// Returns whether the `whole` bytes from `position` on are the expected record or gap, once the frame's length is
@@ -508,6 +570,20 @@ fn first_entry_past<F: BackendFile>(
         }
     }
     Ok(end)
+}
+
+/// Returns the size of the protobuf field that begins with `head`.
+fn field_bytes(head: &[u8]) -> Option<u64> {
+    let mut rest = head;
+    let tag = decode_varint(&mut rest).ok().filter(|&tag| tag >= 8)?;
+    let contents = match WireType::try_from(tag & 7).ok()? {
+        WireType::Varint => decode_varint(&mut rest).map(|_| 0).ok()?,
+        WireType::LengthDelimited => decode_varint(&mut rest).ok()?,
+        WireType::SixtyFourBit => 8,
+        WireType::ThirtyTwoBit => 4,
+        WireType::StartGroup | WireType::EndGroup => return None,
+    };
+    contents.checked_add((head.len() - rest.len()) as u64)
 }
 
 /// Returns the maximum number of records that fit in `bytes` bytes.
