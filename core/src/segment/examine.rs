@@ -283,8 +283,9 @@ pub(super) fn confirmed_by_index<F: BackendFile>(
     if let Some(closed) = closed_cleanly(store, index, base)? {
         return Ok(closed.next);
     }
+    let entries = entries_without_flipped_zeros(store, index, base)?;
     // Count only the entries that point into the store. A scan checks the entries that point past its end.
-    let (mut inside, mut past) = (0, index.entries());
+    let (mut inside, mut past) = (0, entries);
     while inside < past {
         let middle = inside + (past - inside) / 2;
         let entry = index.read(i64::try_from(middle).unwrap_or(i64::MAX))?;
@@ -295,11 +296,34 @@ pub(super) fn confirmed_by_index<F: BackendFile>(
         }
     }
     // A wrong entry misleads the binary search. If the last entry is right, it confirms all records, as in `at_rest`.
-    if inside < index.entries() && ending(store, index, base)?.is_some() {
-        inside = index.entries();
+    if inside < entries && ending(store, index, base)?.is_some() {
+        inside = entries;
     }
-    if index.is_lone(index.entries())? {
+    if index.is_lone(entries)? {
         inside = 0;
     }
     Ok(base.plus(inside))
+}
+
+/// Returns the number of index entries, without prepared space that looks like entries. One flipped bit can give an entry
+/// of zeros its own number. Its position is then 0, where only the offsets of the first frame can be.
+fn entries_without_flipped_zeros<F: BackendFile>(
+    store: &StoreFile<F>,
+    index: &Index<F>,
+    base: Offset,
+) -> Result<u64, BoxedError> {
+    let mut entries = index.entries();
+    let points_to_start = |n| index.entry(n).map(|it| it.is_some_and(|(_, at)| at == 0));
+    if entries > 1
+        && points_to_start(entries - 1)?
+        && let Some((first, _)) = frame_before(store, 0, store.len())?
+    {
+        while entries > first.next().since(base).max(1) && points_to_start(entries - 1)? {
+            entries -= 1;
+        }
+        // If the store goes on, the next entry may be a real one that has lost its position.
+        let end = confirmed_end(store, Some(index), base, base.plus(entries))?;
+        entries += u64::from(!is_prepared_from(store, end)?);
+    }
+    Ok(entries.min(index.entries()))
 }

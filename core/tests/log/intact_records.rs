@@ -245,3 +245,30 @@ fn a_power_cut_in_binary_records_leaves_no_damage() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_flipped_bit_in_an_index_loses_no_record() -> Result<()> {
+    for records in [1, 2, 3, 4, 8, 15] {
+        let written = Written::of(&vec![b"order".to_vec(); records], Ending::Killed)?;
+        // Flip each bit of the last entry and the next one, and the bits that give a later entry its own number.
+        let own_numbers = (0..5).map(|bit| (12 << bit) * 8 + 24 + bit);
+        for bit in (records * 96 - 96..records * 96 + 96).chain(own_numbers) {
+            let mut changed = written.clone();
+            changed.index[bit / 8] ^= 1 << (bit % 8);
+            changed.check(0..0, &format!("{records} records, bit {bit}"))?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn an_entry_that_has_lost_its_position_still_confirms_its_record() -> Result<()> {
+    let mut written = Written::of(&vec![b"order".to_vec(); 3], Ending::Killed)?;
+    written.index[2 * 12 + 4..].fill(0);
+    written.store[written.frames[2].end - 1] ^= 1;
+    assert_eq!(
+        Log::repair_on(written.files(), options())?.offsets_lost(),
+        1
+    );
+    Ok(())
+}
