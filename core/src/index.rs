@@ -716,6 +716,24 @@ impl<F: BackendFile> Index<F> {
         }
     }
 
+    /// Reads the whole file, and returns whether it has a bad sector.
+    pub(crate) fn has_bad_sector(&self) -> Result<bool, BoxedError> {
+        let (mut chunk, mut position, mut is_bad) = ([0; CHUNK], 0, false);
+        while let Some(file) = self.file.as_ref().filter(|_| !is_bad) {
+            let read = read_around(file, &mut chunk, position, |_| is_bad = true);
+            match read.map_err(|e| Error::io("read", &self.name, e))? {
+                0 => break,
+                read => position += read as u64,
+            }
+        }
+        Ok(is_bad)
+    }
+
+    /// Returns the number of valid entries in the file.
+    pub(crate) fn written_entries(&self) -> u64 {
+        self.writing().written
+    }
+
     /// Sets the largest length that the file is expected to reach, in bytes.
     pub(crate) fn expect_bytes(&self, bytes: u64) {
         self.writing().expected_bytes = bytes.min(self.entries_max * ENTRY_BYTES);

@@ -8,7 +8,7 @@ use crate::{
     file_names::{CUT_SUFFIX, MAY_BE_WINDOWS, NEXT_SUFFIX, index_name, rewritten_name, store_name},
     storage::{
         Access, Backend, BackendFile,
-        replace::{HALF_DONE, open_current, replace},
+        replace::{HALF_DONE, open_current, replace, write_cut_copy},
     },
 };
 
@@ -117,6 +117,19 @@ pub(super) fn replace_by_copy<B: Backend>(
     if !copied.map_err(|e| Error::io("copy", file_path(backend, name), e).unchanged())? {
         return cut_file(backend, name, bytes);
     }
+    replace_file(backend, &format!("{name}{CUT_SUFFIX}"), name)?;
+    sync_directory(backend)
+}
+
+/// Durably replaces a file by a new one with these bytes.
+pub(super) fn replace_contents<B: Backend>(
+    backend: &B,
+    name: &str,
+    bytes: &[u8],
+) -> Result<(), BoxedError> {
+    let fill = |file: B::File| file.write_at(bytes, 0).and_then(|()| file.sync());
+    write_cut_copy(backend, name, fill)
+        .map_err(|e| Error::io("replace", file_path(backend, name), e).unchanged())?;
     replace_file(backend, &format!("{name}{CUT_SUFFIX}"), name)?;
     sync_directory(backend)
 }

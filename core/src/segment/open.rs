@@ -10,7 +10,10 @@ use super::{
         Ending, at_rest, closed_cleanly, confirmed_by_index, confirmed_end, examine,
         last_confirmed, takes_appends,
     },
-    files::{cut_file, open_file, replace_by_copy, sync_directory, undo_creation, unshare_file},
+    files::{
+        cut_file, open_file, replace_by_copy, replace_contents, sync_directory, undo_creation,
+        unshare_file,
+    },
     recovery::{End, SECTOR_BYTES, Scanned, leading_gap, scan, scan_appended, zeros_from},
     rewrite::copy_store,
 };
@@ -19,7 +22,7 @@ use crate::{
     error::BoxedError,
     file_names::{index_name, store_name},
     format::{ENTRY_BYTES, FRAME_BYTES_MIN, LENGTH_BYTES, RECORD_BYTES_LIMIT},
-    index::{Index, LONE_ENTRY_BYTES_MAX},
+    index::{Index, LONE_ENTRY_BYTES_MAX, bytes_in_memory},
     report::{IndexState, SegmentReport},
     storage::{Access, Backend, BackendFile, zeros},
     store::StoreFile,
@@ -314,7 +317,17 @@ impl<B: Backend> Segment<B> {
         let mut index = match index {
             Some(index) if !writable => index,
             None if !writable => Index::in_memory(index_name(base), options.index_bytes_max),
-            old => {
+            mut old => {
+                let is_whole = scanned.first == base;
+                if is_whole && report.index == IndexState::Disagrees {
+                    Self::replace_unreadable_index(
+                        backend,
+                        base,
+                        &mut old,
+                        &scanned.entries,
+                        options,
+                    )?;
+                }
                 if (must_append || report.index != IndexState::Sound)
                     && old.as_ref().map_or(Ok(false), Index::is_shared)?
                 {
@@ -355,6 +368,29 @@ impl<B: Backend> Segment<B> {
             takes_appends,
             durable,
         })
+    }
+
+    /// If `index` has a bad sector, durably replaces it by a new file with these entries of synced records. It cannot be
+    /// corrected in place, because a write to a part of that sector fails. Keeps the old file on a full disk.
+    fn replace_unreadable_index(
+        backend: &B,
+        base: Offset,
+        index: &mut Option<Index<B::File>>,
+        entries: &[u8],
+        options: &Options,
+    ) -> Result<(), BoxedError> {
+        if !index.as_ref().map_or(Ok(false), Index::has_bad_sector)? {
+            return Ok(());
+        }
+        let name = index_name(base);
+        match replace_contents(backend, &name, entries) {
+            Err(e) if e.needs_space() => return Ok(()),
+            replaced => replaced?,
+        }
+        // An error must not count as unchanged, because the file that a writer has open is replaced.
+        let file = open_file(backend, &name, Access::Write).map_err(Error::from)?;
+        *index = Some(Index::of(file, name, options.index_bytes_max)?);
+        Ok(())
     }
 
     /// If the segment's index has another hard link, as after `cp -al`, replaces the shared files by copies and returns
@@ -639,7 +675,7 @@ impl<B: Backend> Segment<B> {
         // Stop preallocating through `self`, or the worker could zero the frames that the reopened segment appends.
         self.files.stop_preallocation();
         let (base, end) = (self.base(), self.writer.end());
-        let (store, index) = Self::open_files(backend, base, Place::Last, true, &self.options)?;
+        let (store, mut index) = Self::open_files(backend, base, Place::Last, true, &self.options)?;
         store.end_at(end);
         store.assume_unsynced();
         let confirmed = End::MayBeTorn {
@@ -653,6 +689,9 @@ impl<B: Backend> Segment<B> {
             self.options.index_entries_max(),
             Scanned::at_start(base),
         )?;
+        let synced = bytes_in_memory(self.files.index.written_entries());
+        let synced = &scanned.entries[..synced.min(scanned.entries.len())];
+        Self::replace_unreadable_index(backend, base, &mut index, synced, &self.options)?;
         let mut index = match index {
             Some(index) => index,
             None => {

@@ -272,3 +272,38 @@ fn an_entry_that_has_lost_its_position_still_confirms_its_record() -> Result<()>
     );
     Ok(())
 }
+
+/// A write to a part of a bad sector fails, because the operating system reads the rest first.
+#[test]
+fn an_index_with_a_bad_sector_is_replaced() -> Result<()> {
+    let options = options().index_bytes_max(12 * 1500);
+    for (name, is_closed) in [
+        ("0.index", true),
+        ("1500.index", true),
+        ("1500.index", false),
+    ] {
+        for at in (0..12 * 1400).step_by(4096) {
+            let disk = FaultBackend::new();
+            let log = Log::open_on(disk.clone(), options.clone())?;
+            (0..29).try_for_each(|_| log.append_batch(["order"; 100]).map(drop))?;
+            let killed = disk.killed();
+            log.close()?;
+            let disk = if is_closed { disk } else { killed };
+            disk.fail_reads(name, at..at + 1);
+            let log = Log::open_on(disk.clone(), options.clone())?;
+            log.append_with("unsynced", Durability::Written)?;
+            (0..2900).try_for_each(|n| log.read(Offset(n)).map(drop))?;
+            let index = disk.open(name, Access::Read).unwrap();
+            let read = index.read_at(&mut [0], at as u64);
+            assert!(read.is_ok(), "{name} at {at}, closed: {is_closed}");
+            for state in disk.power_cuts(4, 0) {
+                let log = Log::open_read_only_on(state, options.clone())?;
+                assert!(log.verify()?.is_sound() && log.durable_offset() >= Offset(2900));
+            }
+            assert_eq!(log.append("last")?, Offset(2901));
+            log.close()?;
+            assert_eq!(disk.get("1500.index").unwrap().len(), 12 * 1402);
+        }
+    }
+    Ok(())
+}
