@@ -467,23 +467,38 @@ impl<B: Backend> Segment<B> {
         failed_sync: Option<BoxedError>,
         options: &Options,
     ) -> Result<StoreFile<B::File>, BoxedError> {
+        let mut failed_copy = None;
         // Do not copy the store in a browser, because the copy would block the web page.
         if !cfg!(target_os = "unknown") {
+            // Fail at a bad sector. The disk may read it later, and a record without a checksum would pass as valid with
+            // other bytes in its place.
             let read_all = |file: &B::File, buffer: &mut [u8], at| file.read_at(buffer, at);
             match copy_store(backend, base, &store_name(base), read_all) {
                 Ok(()) => {
                     drop(store);
                     return Self::open_store_again(backend, base, options);
                 }
-                Err(e) if e.is_unchanged() => {}
+                Err(e) if e.is_unchanged() => failed_copy = Some(e),
                 // Fail, because the copy may have replaced the store. Later records would go to the unlinked file.
                 Err(e) => return Err(e),
             }
         }
-        failed_sync.map_or(Ok(()), Err)?;
-        if store.is_shared()? {
+        let failed_sync = match failed_sync {
             // The caller has not compared a shared store, because it expected a copy.
-            store.sync_and_compare(from..store.len())?;
+            None if store.is_shared()? => store.sync_and_compare(from..store.len()).err(),
+            failed_sync => failed_sync,
+        };
+        if let Some(e) = failed_sync {
+            // Report what stands in the way of the copy. After a failed sync, no error counts as unchanged.
+            return Err(match (failed_copy, &*e) {
+                (Some(copy), _) if !copy.is_disk_full() => Error::from(copy).into(),
+                (Some(_), Error::Io { source, .. }) if !e.is_disk_full() => {
+                    let advice = "to recover without a restart, free space for a copy of this file";
+                    let advised = io::Error::new(source.kind(), format!("{source}; {advice}"));
+                    store.failed("sync", advised)
+                }
+                _ => e,
+            });
         }
         match store.write_again(from) {
             // The log must open on a full disk too, so that it can be truncated. But a sync that finds no space has

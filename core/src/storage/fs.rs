@@ -551,8 +551,7 @@ impl BackendFile for FsFile {
         let question = format!("durable-{}-{}", bytes.start, bytes.end);
         let found = system::identity_at(&self.path.join(question));
         match found.as_ref().err().and_then(Errno::from_io_error) {
-            Some(Errno::IO) => Err(super::unreadable::unwritten()),
-            Some(full @ (Errno::NOSPC | Errno::DQUOT)) => Err(full.into()),
+            Some(failure @ (Errno::IO | Errno::NOSPC | Errno::DQUOT)) => Err(failure.into()),
             _ => Ok(found.ok() == Some(self.identity()?)),
         }
     }

@@ -25,9 +25,7 @@ pub(crate) fn unreadable() -> io::Error {
 
 /// Returns the error for bytes that the cache has, and the disk lacks.
 pub(crate) fn unwritten() -> io::Error {
-    io::Error::other(
-        "an earlier write did not reach the disk; free space for a copy of this file, or restart the machine",
-    )
+    io::Error::other("an earlier write did not reach the disk; restart the machine")
 }
 
 /// Reads from `position` on until `buffer` is full or the file ends, and returns the number of bytes. If the disk

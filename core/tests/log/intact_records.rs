@@ -307,3 +307,38 @@ fn an_index_with_a_bad_sector_is_replaced() -> Result<()> {
     }
     Ok(())
 }
+
+/// Returns a disk whose cache holds a record that a failed sync has not written.
+fn after_failed_sync() -> Result<FaultBackend> {
+    let disk = FaultBackend::new();
+    let log = Log::open_on(disk.clone(), options())?;
+    log.append(&[7; 10_000])?;
+    log.append_with("only in the cache", Durability::Written)?;
+    disk.fail(disk.operations(), Fault::Error);
+    log.sync().unwrap_err();
+    Ok(disk.killed())
+}
+
+#[test]
+fn a_recovery_whose_copy_fails_reports_why() -> Result<()> {
+    for step in 0..10 {
+        let disk = after_failed_sync()?;
+        disk.fail(disk.operations() + step, Fault::Error);
+        if let Err(e) = Log::open_on(disk, options()) {
+            assert!(e.to_string().contains("injected fault"), "step {step}: {e}");
+        }
+    }
+    Ok(())
+}
+
+/// The disk may be able to read the sector later, and a copy would have lost its records for good.
+#[test]
+fn a_copy_never_replaces_a_store_with_a_bad_sector() -> Result<()> {
+    let disk = after_failed_sync()?;
+    disk.fail_reads("0.store", 5000..5001);
+    let store = disk.get("0.store");
+    let refusal = Log::open_on(disk.clone(), options()).unwrap_err();
+    assert!(refusal.to_string().contains("read 0.store"), "{refusal}");
+    assert_eq!(disk.get("0.store"), store);
+    Ok(())
+}
