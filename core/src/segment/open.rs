@@ -278,7 +278,8 @@ impl<B: Backend> Segment<B> {
                 // off here are missing.
                 index.sync()?;
             }
-            if scanned.drops_visible_records {
+            // A store with a bad sector cannot be copied, so it is cut in place.
+            if scanned.drops_visible_records && !store.has_unreadable(0..scanned.end) {
                 drop(store);
                 store = Self::cut_records(backend, base, scanned.end, options)?;
             }

@@ -342,3 +342,25 @@ fn a_copy_never_replaces_a_store_with_a_bad_sector() -> Result<()> {
     assert_eq!(disk.get("0.store"), store);
     Ok(())
 }
+
+#[test]
+fn a_torn_tail_is_cut_in_place_if_the_store_has_a_bad_sector() -> Result<()> {
+    let values = [10_000, 5, 2000, 5].map(|bytes| vec![b'o'; bytes]);
+    let mut written = Written::of(&values, Ending::Closed)?;
+    written.store[10_752..11_264].fill(0);
+    let disk = FaultBackend::new().with_windows_rules();
+    for (name, bytes) in [
+        ("0.store", &written.store[..]),
+        ("0.index", &written.index[..24]),
+    ] {
+        let file = disk.open(name, Access::Create).unwrap();
+        file.write_at(bytes, 0).unwrap();
+    }
+    disk.fail_reads("0.store", 5000..5001);
+    let log = Log::open_on(disk.clone(), options())?;
+    assert_eq!(log.append("instead")?, Offset(2));
+    // This disk copies even bad sectors, but a real one fails.
+    let store = disk.open("0.store", Access::Read).unwrap();
+    assert!(store.read_at(&mut [0], 5000).is_err(), "it was copied");
+    Ok(())
+}
