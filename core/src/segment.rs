@@ -50,10 +50,8 @@ pub use drafts::Drafts;
 pub use log_end::{Extension, LogEnd};
 
 use self::standalone::Standalone;
-#[cfg(doc)]
-use crate::Error;
 use crate::{
-    Durability, NewRecord, Offset, Options, Record, Result,
+    Durability, Error, NewRecord, Offset, Options, Producer, Record, Result,
     error::BoxedError,
     format::{ENTRY_BYTES, FRAME_BYTES_MIN, FrameRow, frame_bytes_max},
     index::Index,
@@ -169,13 +167,19 @@ impl<B: Backend> Segment<B> {
     /// # Errors
     ///
     /// [`Error::IndexFull`] if the index has no room. [`Error::TooLarge`] if a record is larger than the log accepts,
-    /// or if the batch is larger than 1 GiB. [`Error::InvalidArgument`] if no offsets are left. In these cases nothing
-    /// was appended.
+    /// or if the batch is larger than 1 GiB. [`Error::InvalidArgument`] if no offsets are left, or a producer's id has
+    /// more than 32 bytes. In these cases nothing was appended.
     ///
     /// [`Error::Io`] if memory or disk space runs out, or if writing fails. Then append nothing more until the segment
     /// is opened again.
     pub fn append_batch(&mut self, records: &[NewRecord<'_>]) -> Result<Range<Offset>> {
         self.standalone.check_writable()?;
+        let ids = records.iter().filter_map(|it| Some(it.producer?.id.len()));
+        if let Some(bytes) = ids.max().filter(|&bytes| bytes > Producer::ID_BYTES_MAX) {
+            let bytes_max = Producer::ID_BYTES_MAX;
+            let message = format!("the producer id has {bytes} bytes; give 1 to {bytes_max}");
+            return Err(Error::InvalidArgument(message));
+        }
         let mut batch = self.batch(records)?;
         if self.room() < batch.records.len() as u64 {
             return Err(self.files.index.full().into());

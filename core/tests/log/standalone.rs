@@ -88,6 +88,18 @@ fn a_store_refuses_a_record_that_it_could_not_read() -> Result<()> {
 }
 
 #[test]
+fn a_segment_refuses_a_producer_id_that_is_too_long() -> Result<()> {
+    let mut segment = segment_on(&MemoryBackend::new())?;
+    let record = |id| NewRecord::new("paid").producer(id, 1);
+    let (longest, too_long) = (&[b'p'; 32][..], &[b'p'; 33][..]);
+    let appended = segment.append_batch(&[record(longest), record(too_long)]);
+    assert!(matches!(appended, Err(Error::InvalidArgument(_))));
+    assert_eq!(segment.append(&record(longest))?, Offset(0));
+    assert_eq!(segment.append(&record(&[]))?, Offset(1));
+    Ok(())
+}
+
+#[test]
 fn a_store_reports_a_bad_sector() -> Result<()> {
     let disk = FaultBackend::new();
     let mut store = store_on(&disk)?;
