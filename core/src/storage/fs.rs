@@ -472,12 +472,15 @@ impl FsFile {
         system::begin_write_back(file, bytes);
     }
 
-    fn identity(&self) -> io::Result<(u64, u64)> {
-        if let Some(known) = self.identity.get() {
-            return Ok(*known);
+    /// Returns whether the file has this device and inode. Asks again before it denies that, because exFAT can change
+    /// the inode number of an open file.
+    fn has_identity(&self, identity: (u64, u64)) -> io::Result<bool> {
+        if self.identity.get() == Some(&identity) {
+            return Ok(true);
         }
-        let found = system::identity(&self.file)?;
-        Ok(*self.identity.get_or_init(|| found))
+        let own = system::identity(&self.file)?;
+        let _ = self.identity.set(own);
+        Ok(own == identity)
     }
 }
 
@@ -552,7 +555,7 @@ impl BackendFile for FsFile {
         let found = system::identity_at(&self.path.join(question));
         match found.as_ref().err().and_then(Errno::from_io_error) {
             Some(failure @ (Errno::IO | Errno::NOSPC | Errno::DQUOT)) => Err(failure.into()),
-            _ => Ok(found.ok() == Some(self.identity()?)),
+            _ => found.map_or(Ok(false), |found| self.has_identity(found)),
         }
     }
 
@@ -574,7 +577,7 @@ impl BackendFile for FsFile {
             identity: OnceLock::new(),
             access: self.access,
         };
-        if again.identity()? != self.identity()? {
+        if !self.has_identity(system::identity(&again.file)?)? {
             return Err(io::ErrorKind::NotFound.into());
         }
         Ok(Some(again))
@@ -584,7 +587,7 @@ impl BackendFile for FsFile {
     /// still have some, for example in a copy of the directory.
     fn is_removed(&self) -> io::Result<bool> {
         match system::identity_at(&self.path) {
-            Ok(found) => Ok(found != self.identity()?),
+            Ok(found) => Ok(!self.has_identity(found)?),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(true),
             Err(e) => Err(e),
         }
@@ -671,4 +674,22 @@ fn create_directory(directory: &Path) -> io::Result<()> {
 
 fn show(path: &Path) -> String {
     path.display().to_string()
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_whose_inode_number_changes_is_not_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = FsBackend::open(directory.path()).unwrap();
+        let file = files.open("0.store", Access::Create).unwrap();
+        file.identity.set((0, 0)).unwrap();
+        assert!(!file.is_removed().unwrap());
+        file.reopen().unwrap();
+        files.remove("0.store").unwrap();
+        files.open("0.store", Access::Create).unwrap();
+        assert!(file.is_removed().unwrap());
+    }
 }
