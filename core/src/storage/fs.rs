@@ -681,6 +681,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_log_behind_a_symbolic_link_can_be_removed() {
+        for name in ["log", "log/", "log/."] {
+            let [target, links] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+            std::os::unix::fs::symlink(&target, links.path().join("log")).unwrap();
+            let files = FsBackend::open(links.path().join(name)).unwrap();
+            files.remove_directory().unwrap();
+            assert!(links.path().join("log").is_dir());
+        }
+    }
+
+    #[test]
     fn a_file_whose_inode_number_changes_is_not_removed() {
         let directory = tempfile::tempdir().unwrap();
         let files = FsBackend::open(directory.path()).unwrap();

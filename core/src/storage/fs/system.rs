@@ -70,9 +70,11 @@ pub(crate) fn list_files(directory: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Removes a directory durably, unless it has anything in it.
+/// Removes a directory durably, unless it has anything in it. A symbolic link and its target stay.
 fn remove_if_empty(directory: &Path) -> io::Result<()> {
-    if fs::read_dir(directory)?.next().is_some() {
+    // Drop a final slash, with which the path would name a link's target.
+    let directory = directory.components().as_path();
+    if directory.is_symlink() || fs::read_dir(directory)?.next().is_some() {
         return Ok(());
     }
     fs::remove_dir(directory)?;
