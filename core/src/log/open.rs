@@ -197,6 +197,7 @@ impl<B: Backend> Log<B> {
     }
 
     /// Closes the log, for all its clones, and removes its files. Removes the directory too if nothing else is in it.
+    /// If the path is a symbolic link, the link and its empty target stay.
     ///
     /// # Errors
     ///
