@@ -27,7 +27,8 @@ impl Log<FsBackend> {
     ///
     /// After a `fork`, only one of the two processes may change the log. A child that closes or drops the log leaves its
     /// files and its lock alone, unless it has appended or removed records. If the child takes over, as a daemon does,
-    /// fork while no other thread uses the log, and let the parent exit without closing or dropping it.
+    /// [sync](Log::sync) first, fork while no other thread uses the log, and let the parent exit without closing or
+    /// dropping it.
     ///
     /// A log that was closed opens without a scan. After an unclean stop, opening may have to scan the last segment,
     /// and the segments before it that were not sealed yet.
@@ -170,7 +171,8 @@ impl<B: Backend> Log<B> {
     /// Closes the log, for all its clones. When this returns, every record is on stable storage, and the next open needs
     /// no scan. [Subscriptions](Subscription) end after they have returned the remaining records.
     ///
-    /// Shipping ends after the delivery under way, for which the call does not wait.
+    /// Shipping ends after the delivery under way, for which the call does not wait. In a forked child that has not
+    /// appended or removed records, the call writes and syncs nothing.
     ///
     /// The call waits for a running removal, compaction or redaction. Other clones can still read, but their changes fail with
     /// [`Error::Closed`]. To close a log that you have only a reference or an `Arc` to, call `Log::clone(&log).close()`.

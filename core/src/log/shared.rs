@@ -189,6 +189,9 @@ impl<B: Backend> Shared<B> {
         // A forked child must not trim or unlock its parent's files, nor wait for the threads that the fork has lost.
         if self.status.is_read_only() || !self.status.owner().is_current() {
             self.status.begin_close();
+            if !self.status.is_read_only() {
+                self.directory.backend().leave();
+            }
             self.status.finish_close();
             return Ok(());
         }

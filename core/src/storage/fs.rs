@@ -443,6 +443,10 @@ impl Backend for FsBackend {
         lock.take().map(DirectoryLock::release).unwrap_or_default();
     }
 
+    fn leave(&self) {
+        *self.lock.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
     fn remove_directory(&self) -> io::Result<()> {
         require_writable(self.is_writer)?;
         self.opened.remove_if_empty(&self.directory)

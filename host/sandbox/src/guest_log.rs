@@ -234,6 +234,7 @@ impl OpenLog for GuestLog {
         if !runner.owner.is_current() {
             // A forked child must not trim or unlock its parent's files, nor wait for a thread that the fork has lost.
             std::mem::forget(timer);
+            runner.directory.host().leave();
             return Ok(());
         }
         drop(timer);

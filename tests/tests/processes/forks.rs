@@ -9,19 +9,20 @@ use std::{
 };
 
 use libtest_mimic::Trial;
-use proglog::{NewRecord, Offset, Options, Retention};
+use proglog::{AppendOptions, NewRecord, Offset, Options};
 use proglog_host::{Engine, EngineKind, ErrorKind, Mode, open};
 use tempfile::TempDir;
 
 /// The environment variable that makes the test binary run a scenario. Its value is `TEST DIRECTORY`.
 const CHILD: &str = "PROGLOG_FORKS_CHILD";
 const RECORDS: u64 = 20;
+const AWAITED: &str = "a_daemon_queues_appends_and_closes";
 
 type Open<'a> = &'a dyn Fn() -> proglog_host::Result<Box<dyn Engine>>;
 /// A name, and a program that must leave [`RECORDS`] records.
 type Scenario = (&'static str, fn(Open<'_>));
 
-const SCENARIOS: [Scenario; 5] = [
+const SCENARIOS: [Scenario; 6] = [
     ("a_forked_child_drops_the_log", |open| {
         beside_parent(open, drop)
     }),
@@ -53,9 +54,18 @@ const SCENARIOS: [Scenario; 5] = [
         },
     ),
     ("a_daemon_opens_the_log_again", |open| {
-        daemonize(open().unwrap()).close().unwrap();
         let log = open().unwrap();
-        append(&*log, RECORDS);
+        append(&*log, RECORDS - 1);
+        daemonize(log).close().unwrap();
+        let log = open().unwrap();
+        append(&*log, 1);
+        log.close().unwrap();
+    }),
+    ("a_daemon_takes_over_a_busy_log", |open| {
+        let log = open().unwrap();
+        append(&*log, RECORDS - 1);
+        let log = daemonize(log);
+        append(&*log, 1);
         log.close().unwrap();
     }),
 ];
@@ -78,8 +88,15 @@ fn beside_parent(open: Open<'_>, work: fn(Box<dyn Engine>)) {
     log.close().unwrap();
 }
 
+fn queue_in_daemon(directory: &str) -> ! {
+    let log = daemonize(proglog::Log::open(directory, Options::new()).unwrap());
+    drop(log.append_batch_async((0..RECORDS).map(|_| "paid"), AppendOptions::new()));
+    log.close().unwrap();
+    process::exit(0);
+}
+
 /// Returns in a child whose parent has exited.
-fn daemonize(log: Box<dyn Engine>) -> Box<dyn Engine> {
+fn daemonize<T>(log: T) -> T {
     let parent = process::id();
     if !fork() {
         process::exit(0);
@@ -116,8 +133,8 @@ fn wait_for_child() {
 
 /// The name of each test, its engine, its options, and its program.
 fn tests() -> impl Iterator<Item = (String, EngineKind, Options, Scenario)> {
-    // An age limit starts a background thread when the log is opened.
-    let with_thread = Options::new().retention(Retention::new().age_max(Duration::from_secs(3600)));
+    // A background thread runs for five seconds after a segment has ended.
+    let with_thread = Options::new().segment_bytes_max(200);
     let logs = [
         ("native", EngineKind::Native, Options::new()),
         ("native_with_thread", EngineKind::Native, with_thread),
@@ -132,13 +149,17 @@ fn tests() -> impl Iterator<Item = (String, EngineKind, Options, Scenario)> {
 pub(crate) fn run_child() {
     let Ok(child) = env::var(CHILD) else { return };
     let (name, directory) = child.split_once(' ').unwrap();
+    if name == AWAITED {
+        queue_in_daemon(directory);
+    }
     let (_, engine, options, (_, program)) = tests().find(|it| it.0 == name).unwrap();
     program(&|| open(engine, Path::new(directory), Mode::Write, options.clone()));
     process::exit(0);
 }
 
 pub(crate) fn trials() -> impl Iterator<Item = Trial> {
-    tests().map(|(name, ..)| {
+    let names = tests().map(|it| it.0).chain([AWAITED.to_owned()]);
+    names.map(|name| {
         Trial::test(name.clone(), move || {
             let directory = TempDir::new()?;
             let child = format!("{name} {}", directory.path().display());
