@@ -90,7 +90,9 @@ fn run_worker(log: &Shared<FsBackend>) {
             if new_files {
                 let _ = log.directory.sync_new_files();
             }
-            if let Some((segment, start, bytes @ 1..)) = map {
+            if let Some((segment, start, bytes @ 1..)) = map
+                && let Ok(_writing) = log.directory.begin_write()
+            {
                 segment.map_ahead(start, bytes);
             }
             if let Some((segment, to)) = prepare {

@@ -152,6 +152,12 @@ impl<B: Backend> Outbox<B> {
         if let Some(active) = &*self.segments.list().active().files() {
             active.check_in_place()?;
         }
-        outbox.store(self.directory.backend())
+        // The seal that follows must not repeat a failed sync of the directory.
+        outbox
+            .store(self.directory.backend())
+            .map_err(|e| match e.is_unchanged() {
+                true => e,
+                false => self.directory.status().poison_with_error(e),
+            })
     }
 }

@@ -125,10 +125,11 @@ impl<B: Backend> Appender<B> {
         // The gap's segment is created with a non-empty index, which recovery takes as proof that all earlier segments
         // were sealed.
         leader.seal_with_active(&mut writer)?;
-        self.directory.write(|backend| {
+        let has_rolled = self.directory.write(|backend| {
             create_gap_segment(backend, gap)?;
             self.writer.roll(&mut writer, Some(gap))
         })?;
+        debug_assert!(has_rolled, "no segment is unsealed");
         self.commit.set_durable(gap.next());
         Ok(true)
     }
