@@ -337,27 +337,25 @@ impl Retention {
         self
     }
 
-    /// Raises the size limit so that it spares a segment whose removal would leave far too little. For a log with
-    /// [reduced segments](Options::reduced_segment_bytes), whose stores have these sizes, the newest first.
+    /// Returns how many of the newest segments stay under a size limit, given the sizes of their stores, the newest first.
+    /// Set `spares_large` if [the segments were reduced](Options::reduced_segment_bytes) for this limit.
     #[doc(hidden)]
-    pub fn spare_large_segment<E>(
-        &mut self,
+    pub fn segments_kept<E>(
+        limit: u64,
+        spares_large: bool,
         store_bytes: impl Iterator<Item = Result<u64, E>>,
-    ) -> Result<(), E> {
-        let Some(limit) = &mut self.bytes_max else {
-            return Ok(());
-        };
-        let mut newer = 0;
+    ) -> Result<usize, E> {
+        let (mut count, mut total) = (0, 0_u64);
         for bytes in store_bytes {
             let bytes = bytes?;
-            if bytes >= *limit - newer {
-                // The raised limit is exceeded exactly when the newer segments fill the real one.
-                *limit += if bytes > *limit / 4 { bytes - 1 } else { 0 };
+            let is_spared = count == 0 || spares_large && total < limit && bytes > limit / 4;
+            total = total.saturating_add(bytes);
+            if total > limit && !is_spared {
                 break;
             }
-            newer += bytes;
+            count += 1;
         }
-        Ok(())
+        Ok(count)
     }
 
     pub(crate) fn is_unlimited(&self) -> bool {

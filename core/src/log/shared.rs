@@ -220,8 +220,9 @@ impl<B: Backend> Shared<B> {
         // Appends are left if this is the sealer's own thread, or if another thread is stopping it.
         self.finish_queued_async();
         if self.retainer.is_due() {
-            // Ignore errors, as the threads do. One that poisons the log also fails the close.
-            let _ = self.retainer.enforce();
+            // Sync first, so that a failed removal loses no record. An error matters only if it poisons the log.
+            let synced = (self.writer.next_to_sync()).and_then(|next| self.commit.sync_to(next));
+            let _ = synced.and_then(|_| self.retainer.enforce());
         }
         let _wakes = Postponed::begin();
         let done = {

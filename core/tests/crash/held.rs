@@ -259,7 +259,11 @@ impl Held {
         let (lowest, next) = (log.lowest_offset().0, log.next_offset().0);
         let most = match step {
             Step::TruncateBefore(offset) => *offset,
-            Step::Append(_) | Step::SkipTo(_) | Step::Redact(_) if retained_bytes.is_some() => next,
+            Step::Append(_) | Step::SkipTo(_) | Step::Redact(_) | Step::Reopen
+                if retained_bytes.is_some() =>
+            {
+                next
+            }
             _ => self.lowest,
         };
         if next != self.next() || lowest < self.lowest || lowest > most {
@@ -325,8 +329,10 @@ impl Stopped {
                     lowest_max = most.next();
                 }
             }
-            // A redaction ends the active segment, and retention follows.
-            Some(Step::Redact(_)) if self.retained_bytes.is_some() => lowest_max = most.next(),
+            // Retention follows the segment that a redaction ends, and a close finishes it.
+            Some(Step::Redact(_) | Step::Reopen) if self.retained_bytes.is_some() => {
+                lowest_max = most.next()
+            }
             Some(Step::Reset) if found.lowest == 0 && found.values.is_empty() => return true,
             Some(Step::Reset) => kept = 0,
             None

@@ -5,14 +5,19 @@
 )]
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
 use proglog::{
-    Backend, Clock, Compaction, Error, Log, MemoryBackend, NewRecord, Offset, Options, Result,
-    Retention,
+    Backend, Clock, Compaction, Durability, Error, Log, MemoryBackend, NewRecord, Offset, Options,
+    Result, Retention,
 };
+
+use crate::hooked::Hooked;
 
 /// Each segment holds ten records.
 fn options(retention: Retention) -> Options {
@@ -439,5 +444,68 @@ fn segments_of_which_nothing_is_left_keep_no_others() -> Result<()> {
         log.enforce_retention_with(&retention, Some(now_ms))?;
         assert_eq!(log.lowest_offset(), Offset(lowest));
     }
+    Ok(())
+}
+
+/// Returns a log that keeps an hour, its files, and a switch that lets this operation fail.
+fn failing_log(
+    failing: &'static str,
+    now_ms: fn() -> u64,
+) -> Result<(Log<Hooked>, MemoryBackend, Arc<AtomicBool>)> {
+    let (files, switch) = (MemoryBackend::new(), Arc::<AtomicBool>::default());
+    let fails = Arc::clone(&switch);
+    let hooked = Hooked::new(files.clone(), |_, _, _| ())
+        .failing(move |operation, _| operation == failing && fails.load(Relaxed));
+    let options = options(Retention::new().age_max(HOUR)).clock(Clock::custom(now_ms));
+    Ok((Log::open_on(hooked, options)?, files, switch))
+}
+
+#[test]
+fn an_old_segment_takes_appends_if_no_new_one_can_be_created() -> Result<()> {
+    static NOW_MS: AtomicU64 = AtomicU64::new(THEN_MS);
+    let (log, _, fails) = failing_log("create", || NOW_MS.load(Relaxed))?;
+    log.append("old")?;
+    NOW_MS.fetch_add(20 * 60_000, Relaxed);
+    fails.store(true, Relaxed);
+    append(&log, 2)?;
+    assert_eq!(log.segments().len(), 1);
+    Ok(())
+}
+
+#[test]
+fn a_failed_removal_at_the_close_loses_no_buffered_record() -> Result<()> {
+    static NOW_MS: AtomicU64 = AtomicU64::new(THEN_MS);
+    let (log, files, fails) = failing_log("remove", || NOW_MS.load(Relaxed))?;
+    log.append("old")?;
+    NOW_MS.fetch_add(50 * 60_000, Relaxed);
+    log.enforce_retention()?;
+    let offset = log.append_with("new", Durability::Buffered)?;
+    NOW_MS.fetch_add(12 * 60_000, Relaxed);
+    fails.store(true, Relaxed);
+    assert!(matches!(log.close(), Err(Error::Poisoned { .. })));
+    assert_eq!(
+        Log::open_on(files, Options::new())?.read(offset)?.value(),
+        b"new"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_close_removes_the_backlog_that_appends_have_left() -> Result<()> {
+    let files = MemoryBackend::new();
+    append(
+        &Log::open_on(files.clone(), options(Retention::new()))?,
+        500,
+    )?;
+    append(
+        &Log::open_on(files.clone(), options(Retention::new().bytes_max(2000)))?,
+        1,
+    )?;
+    assert!(
+        bytes(&Log::open_read_only_on(files, Options::new())?)
+            .iter()
+            .sum::<u64>()
+            <= 2000
+    );
     Ok(())
 }

@@ -480,8 +480,13 @@ impl Guest {
         retention: &Retention,
         now_ms: Option<u64>,
     ) -> Result<()> {
-        let params = self.retention_args(retention, now_ms);
+        let params = self.retention_args(retention, now_ms)?;
         let result = self.scan(1, |exports| &exports.enforce_retention, params)?;
+        self.nothing(result)
+    }
+
+    pub(super) fn roll(&mut self) -> Result<()> {
+        let result = self.scan(1, |exports| &exports.roll, self.handle)?;
         self.nothing(result)
     }
 
@@ -502,7 +507,7 @@ impl Guest {
         retention: &Retention,
         now_ms: Option<u64>,
     ) -> Result<Offset> {
-        let params = self.retention_args(retention, now_ms);
+        let params = self.retention_args(retention, now_ms)?;
         let result = self.scan(1, |exports| &exports.retained_from, params)?;
         self.offset(result)
     }
@@ -510,11 +515,7 @@ impl Guest {
     /// Returns the log's configured retention for the time `now_ms`. Uses an [`AgeClock`] to avoid removing records too
     /// early if the host's clock is wrong.
     pub(super) fn retention_at(&mut self, now_ms: Option<u64>) -> Result<Retention> {
-        let mut retention = self.options.retention.clone();
-        if self.options.reduced_segment_bytes().is_some() {
-            let newest_first = self.segments()?.into_iter().rev();
-            retention.spare_large_segment::<Fault>(newest_first.map(|it| Ok(it.store_bytes)))?;
-        }
+        let retention = self.options.retention.clone();
         let Some(wall_ms) = retention.age_max.and(now_ms) else {
             return Ok(retention);
         };
@@ -564,17 +565,31 @@ impl Guest {
         self.age_clock.as_ref()?.ahead()
     }
 
-    fn retention_args(&self, retention: &Retention, now_ms: Option<u64>) -> (i32, i64, i64, i64) {
+    fn retention_args(
+        &mut self,
+        retention: &Retention,
+        now_ms: Option<u64>,
+    ) -> Result<(i32, i64, i64, i64)> {
+        let mut bytes_max = retention.bytes_max;
+        if let Some(limit) = bytes_max.filter(|_| bytes_max == self.options.retention.bytes_max)
+            && self.options.reduced_segment_bytes().is_some()
+        {
+            // The module does not know that large segments are spared, so give it the size of all that stay.
+            let segments = self.segments()?;
+            let sizes = || segments.iter().rev().map(|it| it.store_bytes);
+            let kept = Retention::segments_kept::<Fault>(limit, true, sizes().map(Ok))?;
+            bytes_max = Some(sizes().take(kept).fold(0, u64::saturating_add));
+        }
         // The guest reads 0 as "no limit", so pass an actual limit of 0 as 1. This removes the same segments, because
         // no store file is one byte long and every segment is soon older than a millisecond. A limit above `i64::MAX`
         // can never be reached, so pass it as 0.
         let bound = |it: Option<u128>| it.map_or(0, |it| i64::try_from(it.max(1)).unwrap_or(0));
-        (
+        Ok((
             self.handle,
-            bound(retention.bytes_max.map(u128::from)),
+            bound(bytes_max.map(u128::from)),
             bound(retention.age_max.map(|age| age.as_millis())),
             time_arg(now_ms),
-        )
+        ))
     }
 
     pub(super) fn refresh(&mut self) -> Result<()> {

@@ -353,7 +353,7 @@ impl Runner {
         self.report_later(self.change(call));
     }
 
-    pub(super) fn report_later(&self, outcome: Result<()>) {
+    fn report_later(&self, outcome: Result<()>) {
         // If another call has broken the guest, that call has reported it.
         if let Err(error) = outcome
             && error.kind() == ErrorKind::Trapped

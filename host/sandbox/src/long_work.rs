@@ -130,8 +130,7 @@ impl Runner {
         });
     }
 
-    /// Ends the active segment if a new record would keep its first one from expiring in time. The module does that only
-    /// when it enforces retention, so this enforces it whenever that record has reached a quarter of the age limit.
+    /// Ends the active segment if a new record would keep its first one from expiring in time, as the core does.
     pub(super) fn check_age(&self) {
         let age_max = self.options.retention.age_max;
         let Some((age_max, now_ms)) = age_max.and_then(|it| Some((it, self.or_now(None)?))) else {
@@ -140,19 +139,22 @@ impl Runner {
         if lock(&self.young_ms).contains(&now_ms) {
             return;
         }
-        self.report_later(self.enforce_retention());
         let base = self.bases().pop().unwrap_or_default();
-        let first_ms = self.call(|guest| guest.appended_ms(base));
         let span_ms = u64::try_from(age_max.as_millis() / 4).unwrap_or(u64::MAX);
-        let is_recent = |ms: &u64| now_ms.checked_sub(*ms).is_some_and(|age| age <= span_ms);
-        let began_ms = first_ms
-            .clone()
-            .ok()
-            .flatten()
-            .filter(is_recent)
-            .unwrap_or(now_ms);
-        *lock(&self.young_ms) = now_ms..began_ms.saturating_add(span_ms).saturating_add(1);
-        self.report_later(first_ms.map(drop));
+        let mut began_ms = None;
+        self.in_background(|guest| match guest.appended_ms(base)? {
+            Some(first_ms) if now_ms > first_ms.saturating_add(span_ms) => guest.roll(),
+            first_ms => {
+                began_ms = first_ms.filter(|&ms| ms <= now_ms);
+                Ok(())
+            }
+        });
+        let until_ms = began_ms.unwrap_or(now_ms).saturating_add(span_ms);
+        *lock(&self.young_ms) = now_ms..until_ms.saturating_add(1);
+        if began_ms.is_none() {
+            // This also ends an old segment whose first record has no plausible time.
+            self.after_roll();
+        }
     }
 
     /// Returns the base offsets of the segments, lowest first.

@@ -101,6 +101,12 @@ fn a_large_segment_stays_until_newer_records_fill_a_small_limit() {
             |records| move |log: &dyn Engine| (0..records).for_each(|_| _ = append(log, 1000));
         let large = run(subject, &Options::new(), fill(500))[0];
         assert_eq!(run(subject, &limited(100_000), fill(90))[0], large);
+        run(subject, &limited(100_000), |log| {
+            let retention = Retention::new().bytes_max(100_000);
+            assert_eq!(log.retained_from(&retention, None).unwrap(), Offset(0));
+            log.enforce_retention_with(&retention, None).unwrap();
+        });
+        assert_eq!(run(subject, &limited(100_000), |_| ())[0], large);
         let stores = run(subject, &limited(100_000), fill(30));
         assert!(
             (85_000..113_000).contains(&stores.iter().sum::<u64>()),

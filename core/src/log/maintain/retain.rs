@@ -9,11 +9,12 @@ use crate::{Error, Options, Record};
 /// # Retention
 impl<B: Backend> Log<B> {
     /// Removes the segments that [`Options::retention`] no longer keeps, the lowest first, as [`Log::truncate_before`]
-    /// does. The log does this by itself whenever a segment ends, at the latest when it is closed. A log opened by `Log::open` also does it from time
-    /// to time, because records get older even if nothing is appended. Appends continue meanwhile.
+    /// does. The log does this by itself after a segment has ended, at the latest when it is closed. A log opened by
+    /// `Log::open` also does it from time to time, because records get older even if nothing is appended. Appends
+    /// continue meanwhile.
     ///
     /// After [`Log::open_on`] there is no thread for this. The append that begins a segment then removes up to 16
-    /// segments, or none while another thread removes or verifies segments. Later ones remove the rest.
+    /// segments, or none while another thread removes or verifies segments. Later ones, or the close, remove the rest.
     ///
     /// The age of a record counts from the time when [the log received it](Record::appended_ms). If the clock is more
     /// than a day ahead of the expected time, it may be wrong, and the log waits before it trusts the clock: see

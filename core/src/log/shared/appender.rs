@@ -152,8 +152,8 @@ impl<B: Backend> Appender<B> {
         Ok(Some((writer, offsets, bytes)))
     }
 
-    /// Returns `writer` if the active segment is empty or has room for `records` records totalling `bytes` bytes.
-    /// Otherwise begins the next segment (or, if too many are unsealed, seals one) and returns `None`: the caller must
+    /// Returns `writer` if the active segment is empty, or is not old and has room for `records` records totalling
+    /// `bytes` bytes. Otherwise begins the next segment (or, if too many are unsealed, seals one) and returns `None`: the caller must
     /// retry.
     #[cold]
     fn with_room<'a>(
@@ -170,7 +170,11 @@ impl<B: Backend> Appender<B> {
             None => return Ok(None),
         }
         let active = writer.active();
-        if active.has_room_for(records, bytes) || active.next_offset() == active.base() {
+        let (has_room, is_empty) = (
+            active.has_room_for(records, bytes),
+            active.next_offset() == active.base(),
+        );
+        if is_empty || has_room && !writer.is_old {
             return Ok(Some(writer));
         }
         if cfg!(target_os = "wasi")
@@ -181,12 +185,20 @@ impl<B: Backend> Appender<B> {
             self.sync_to(next)?;
             self.segments
                 .publish(self.writer.lock()?.active().files(), next);
-        } else if self.writer.roll(&mut writer, None)? {
-            drop(writer);
-            self.scheduler.after_roll()?;
-        } else {
-            drop(writer);
-            self.commit.seal_to_fewer_than(UNSEALED_MAX)?;
+            return Ok(None);
+        }
+        let has_rolled = match self.writer.roll(&mut writer, None) {
+            // Age alone is no reason to refuse an append.
+            Err(e) if has_room && e.is_unchanged() => {
+                writer.is_old = false;
+                return Ok(Some(writer));
+            }
+            rolled => rolled?,
+        };
+        drop(writer);
+        match has_rolled {
+            true => self.scheduler.after_roll()?,
+            false => self.commit.seal_to_fewer_than(UNSEALED_MAX)?,
         }
         Ok(None)
     }

@@ -90,7 +90,7 @@ impl<B: Backend> Retainer<B> {
     /// Removes the segments that the log's retention no longer keeps. Does not trust a clock that jumps ahead.
     pub(crate) fn enforce(&self) -> Result<(), BoxedError> {
         let (retention, now_ms) = self.guarded_retention();
-        self.enforce_own(&self.truncator.lock(), retention, now_ms, usize::MAX)
+        self.enforce_own(&self.truncator.lock(), &retention, now_ms, usize::MAX)
     }
 
     /// Like [`Retainer::enforce`], for an append in a log without threads: removes only a few segments, and does not
@@ -98,7 +98,7 @@ impl<B: Backend> Retainer<B> {
     pub(crate) fn enforce_briefly(&self) -> Result<(), BoxedError> {
         let (retention, now_ms) = self.guarded_retention();
         let remove =
-            |removing| self.enforce_own(&removing, retention, now_ms, REMOVED_BY_APPEND_MAX);
+            |removing| self.enforce_own(&removing, &retention, now_ms, REMOVED_BY_APPEND_MAX);
         match self.truncator.try_lock().map_or(Ok(()), remove) {
             // A file that another program holds must not fail the append. The next segment tries again.
             Err(e) if e.is_held() && e.is_unchanged() => Ok(()),
@@ -106,24 +106,25 @@ impl<B: Backend> Retainer<B> {
         }
     }
 
-    /// Enforces the retention of the log's options.
+    /// Enforces the retention of the log's options. It stays due if this fails, or may have left a backlog.
     fn enforce_own(
         &self,
         removing: &RemovalGuard<'_>,
-        mut retention: Retention,
+        retention: &Retention,
         now_ms: Option<u64>,
         count_max: usize,
     ) -> Result<(), BoxedError> {
         self.commit.writer().set_retention_due(false);
-        if self.has_reduced_segments {
-            let list = self.segments.list_owned();
-            let newest_first = list.entries().iter().rev();
-            retention.spare_large_segment(newest_first.map(|it| self.store_bytes(it)))?;
+        let last_step = self.segments.list().bases().get(count_max).copied();
+        let enforced = self.enforce_at(removing, retention, now_ms, count_max);
+        if enforced.is_err() || last_step == Some(self.segments.list().lowest()) {
+            self.commit.writer().set_retention_due(true);
         }
-        self.enforce_at(removing, &retention, now_ms, count_max)
+        enforced
     }
 
-    /// Returns the retention that is safe to enforce now, and the time. Calls the user's clock, so hold no lock.
+    /// Returns the retention that is safe to enforce now, and the time. Calls the user's clock, which must not delay
+    /// appends or removals.
     fn guarded_retention(&self) -> (Retention, Option<u64>) {
         let retention = &self.directory.options().retention;
         let Some(wall_ms) = retention
@@ -184,17 +185,12 @@ impl<B: Backend> Retainer<B> {
     ) -> Result<Offset, BoxedError> {
         // Read the end first: records that are appended during the search have not expired.
         let (entries, end) = (list.entries(), list.next_offset());
-        let sealed = &entries[..entries.len() - 1];
         let mut first = 0;
-        if let Some(bytes_max) = retention.bytes_max {
-            let mut bytes = self.store_bytes(list.active())?;
-            for (n, entry) in sealed.iter().enumerate().rev() {
-                bytes = bytes.saturating_add(self.store_bytes(entry)?);
-                if bytes > bytes_max {
-                    first = n + 1;
-                    break;
-                }
-            }
+        if let Some(limit) = retention.bytes_max {
+            let is_own = Some(limit) == self.directory.options().retention.bytes_max;
+            let sizes = entries.iter().rev().map(|it| self.store_bytes(it));
+            first = entries.len()
+                - Retention::segments_kept(limit, is_own && self.has_reduced_segments, sizes)?;
         }
         if let Some(age_max) = retention.age_max
             && let Some(now_ms) = now_ms

@@ -144,8 +144,8 @@ impl<B: Backend> Writer<B> {
         e
     }
 
-    /// Ends the active segment and begins the next one, whatever the reason. The old segment is sealed later. Call
-    /// `Scheduler::after_roll` once the writer is unlocked.
+    /// Ends the active segment and begins the next one, whatever the reason. The old segment is sealed later. Unless
+    /// this is a part of retention or a truncation, call `Scheduler::after_roll` once the writer is unlocked.
     ///
     /// If `gap` is given, the caller has created a segment that holds only this gap, and the next one begins after it.
     /// Returns `false` and changes nothing if too many segments are unsealed, because recovery scans only a limited
@@ -188,7 +188,7 @@ impl<B: Backend> Writer<B> {
         Ok(true)
     }
 
-    /// Marks the active segment as full if new records would keep its first one from expiring in time. Only records with
+    /// Marks the active segment as old if new records would keep its first one from expiring in time. Only records with
     /// an arrival time can do that.
     #[cold]
     pub(crate) fn check_age(&self, writer: &mut WriterState<B>, has_times: bool) {
@@ -207,9 +207,8 @@ impl<B: Backend> Writer<B> {
         let until_ms = match active_until_ms(writer.active.files(), age_max, now_ms) {
             Ok(until_ms) if now_ms <= until_ms => until_ms,
             found => {
-                if found.is_ok() {
-                    writer.active.mark_full();
-                }
+                writer.is_old = found.is_ok();
+                writer.recheck_space();
                 // Do not check the next segment at once, or an import of old records would get a segment for each.
                 now_ms.saturating_add(active_span_ms(age_max))
             }
@@ -311,6 +310,8 @@ pub(crate) struct WriterState<B: Backend> {
     had_space: bool,
     /// The times at which the active segment's age need not be checked again, in milliseconds since 1970.
     young_ms: Range<u64>,
+    /// Whether the next append should end the active segment, even if it has room.
+    pub(crate) is_old: bool,
 }
 
 impl<B: Backend> WriterState<B> {
@@ -326,6 +327,7 @@ impl<B: Backend> WriterState<B> {
             space_to: 0,
             had_space: false,
             young_ms: 0..0,
+            is_old: false,
         }
     }
 
@@ -426,6 +428,7 @@ impl<B: Backend> WriterState<B> {
     /// Replaces the active segment and returns the old one.
     pub(crate) fn replace(&mut self, active: Segment<B>) -> Segment<B> {
         self.recheck_space();
+        self.is_old = false;
         std::mem::replace(&mut self.active, active)
     }
 }

@@ -243,6 +243,7 @@ exports! {
     begin: (i32, i32, i64, i64, i64) => i32,
     step: (i32, i32) => i64,
     enforce_retention: (i32, i64, i64, i64) => i32,
+    roll: i32 => i32,
     retained_from: (i32, i64, i64, i64) => i64,
     first_since: (i32, i64) => i64,
     sync: i32 => i32,

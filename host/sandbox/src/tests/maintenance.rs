@@ -315,6 +315,7 @@ fn a_trap_in_the_background_is_reported_by_the_next_append() {
     let directory = directory();
     let options = Options::new()
         .durability(Durability::Written)
+        .segment_bytes_max(1 << 20)
         .retention(Retention::new().bytes_max(1));
     let limits = Limits::of(&options);
     let module = guest!("unruly").unwrap();

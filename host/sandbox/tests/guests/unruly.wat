@@ -113,6 +113,7 @@
   (func (export "append_verbatim") (param i32 i32 i32 i32) (result i32) (i32.const 0))
   (func (export "append_frames") (param i32 i32 i32) (result i32) (i32.const 0))
   (func (export "first_since") (param i32 i64) (result i64) (i64.const 0))
+  (func (export "roll") (param i32) (result i32) (i32.const 0))
   (func (export "retained_from") (param i32 i64 i64 i64) (result i64) (i64.const -16))
   (func (export "sync") (param i32) (result i32) (i32.const 0))
   (func (export "defer_syncs") (param i32) (result i32) (i32.const 0))
