@@ -534,22 +534,17 @@ impl<F: BackendFile> Index<F> {
     ///
     /// [`Error::Io`] if writing or syncing fails.
     pub fn close(self) -> Result<()> {
-        self.trim()?;
+        self.trim(false)?;
         // Even if nothing has changed, the entries that the file had may never have been synced.
         Ok(self.sync_first_entries()?)
     }
 
     /// Flushes, truncates and syncs the file like [`Index::close`], but keeps the index usable.
-    pub(crate) fn trim(&self) -> Result<(), BoxedError> {
-        self.flush_to(self.entries())?;
-        self.cut_to_written()
-    }
-
-    /// Does the same as [`Index::trim`], but does not fail on a full disk. Entries that do not fit stay in memory for a
-    /// later flush.
-    pub(crate) fn trim_best_effort(&self) -> Result<(), BoxedError> {
+    ///
+    /// With `entries_may_wait`, a full disk is no error. Entries that do not fit stay in memory for a later flush.
+    pub(crate) fn trim(&self, entries_may_wait: bool) -> Result<(), BoxedError> {
         match self.flush_to(self.entries()) {
-            Err(e) if e.is_disk_full() => {}
+            Err(e) if entries_may_wait && e.is_disk_full() => {}
             flushed => flushed?,
         }
         self.cut_to_written()

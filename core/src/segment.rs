@@ -415,17 +415,10 @@ impl<B: Backend> Segment<B> {
         self.writer.shrink(&self.files.store)
     }
 
-    /// Syncs the segment and cuts off everything after its last frame and its last entry. The segment then opens
-    /// without a scan.
-    pub(crate) fn seal(&mut self) -> Result<(), BoxedError> {
+    /// Writes the buffered records, and calls [`SegmentFiles::seal`].
+    pub(crate) fn seal(&mut self, entries_may_wait: bool) -> Result<(), BoxedError> {
         self.flush_buffer()?;
-        self.files.seal()
-    }
-
-    /// Does the same as [`Segment::seal`], but does not fail if a full disk has no space for the rest of the index.
-    pub(crate) fn seal_best_effort(&mut self) -> Result<(), BoxedError> {
-        self.flush_buffer()?;
-        self.files.seal_best_effort()
+        self.files.seal(entries_may_wait)
     }
 
     /// Syncs and closes the segment. It then opens without a scan.
@@ -438,7 +431,7 @@ impl<B: Backend> Segment<B> {
             return Ok(());
         }
         self.standalone.poison.check()?;
-        let sealed = self.seal();
+        let sealed = self.seal(false);
         self.standalone.poison.if_failed(sealed)
     }
 

@@ -347,7 +347,7 @@ impl<B: Backend> Segment<B> {
         }
         if writable {
             // The log must open on a full disk too, so that it can be truncated to free space.
-            index.trim_best_effort()?;
+            index.trim(true)?;
         }
         let is_shared = store.is_shared()? || is_active && index.is_shared()?;
         let takes_appends = scanned.takes_appends() && !is_shared;
@@ -765,7 +765,7 @@ impl<B: Backend> Segment<B> {
             verified.segment.files
         };
         let position = files.end_of_record_before(next)?;
-        files.seal()?;
+        files.seal(false)?;
         drop((opened, files));
         // Cut the index before the store. Until the store is cut, a crash undoes the truncation, because the store
         // still has all records. Once the store is cut, the index confirms the records that are left, even if they are

@@ -550,28 +550,12 @@ impl<F: BackendFile> SegmentFiles<F> {
     }
 
     /// Syncs the segment and cuts off everything after its last frame and its last entry. The segment then opens
-    /// without a scan.
-    pub(crate) fn seal(&self) -> Result<(), BoxedError> {
-        self.stop_preallocation();
-        self.store.trim()?;
+    /// without a scan. With `entries_may_wait`, a full disk leaves entries in memory, and the next open has to scan.
+    /// Fails if the store was removed or replaced.
+    pub(crate) fn seal(&self, entries_may_wait: bool) -> Result<(), BoxedError> {
+        self.release_preallocated()?;
         self.store.check_in_place()?;
-        self.index.trim()
-    }
-
-    /// Does the same as [`SegmentFiles::seal`], but does not fail on a full disk. Index entries that do not fit stay in
-    /// memory. The segment must then be scanned when it is opened again.
-    pub(super) fn seal_best_effort(&self) -> Result<(), BoxedError> {
-        self.store.stop_preallocation();
-        self.store.trim()?;
-        self.index.trim_best_effort()
-    }
-
-    /// Like [`SegmentFiles::seal_best_effort`], but fails if the store was removed or replaced.
-    pub(crate) fn seal_best_effort_checked(&self) -> Result<(), BoxedError> {
-        match self.seal() {
-            Err(e) if e.needs_space() => self.seal_best_effort(),
-            sealed => sealed,
-        }
+        self.index.trim(entries_may_wait)
     }
 
     /// Adds and publishes the records that a refresh found. They end at offset `next` and position `end`.

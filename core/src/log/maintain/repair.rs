@@ -220,7 +220,7 @@ impl<B: Backend> Log<B> {
         if repairing.is_damaged(&opened)? {
             // Seal the last segment, because only sealed segments can be rewritten.
             let next = opened.active.next_offset();
-            opened.active.seal()?;
+            opened.active.seal(false)?;
             opened.sealed.push(opened.active.base());
             opened.active = Segment::create(&backend, next, &options)?;
             sync_directory(&backend)?;

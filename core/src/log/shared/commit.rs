@@ -334,10 +334,7 @@ impl<'a, B: Backend> Leader<'a, B> {
                 return Ok(());
             };
             commit.directory.sync_new_files()?;
-            match entries_may_wait {
-                true => files.seal_best_effort_checked()?,
-                false => files.seal()?,
-            }
+            files.seal(entries_may_wait)?;
             commit.advance_durable(next);
             segments.mark_sealed(files.base());
             // Wake the appends that wait for only this segment.
@@ -353,7 +350,7 @@ impl<'a, B: Backend> Leader<'a, B> {
         self.commit.directory.write(|_| {
             writer.active().flush_buffer()?;
             self.seal_unsealed(0, true)?;
-            writer.active().seal()
+            writer.active().seal(false)
         })?;
         // Appends through other clones may be waiting for this sync.
         let next = writer.active().next_offset();

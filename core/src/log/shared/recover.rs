@@ -223,7 +223,7 @@ fn open_listed<B: Backend>(
             report.segments.extend(opened.report.take());
         }
         if !opened.takes_appends {
-            opened.segment.seal_best_effort()?;
+            opened.segment.seal(true)?;
             let next = opened.segment.next_offset();
             match Segment::create(backend, next, options) {
                 // The log must open on a full disk too. The first append then begins the segment.
@@ -309,7 +309,7 @@ fn open_unsealed<B: Backend>(
         report.segments.extend(opened.report.take());
         if opened.segment.next_offset() == expected_end && !torn {
             if writable {
-                opened.segment.seal_best_effort()?;
+                opened.segment.seal(true)?;
             }
             sealed.push(base);
             continue;

@@ -209,7 +209,7 @@ impl<B: Backend> DiskSpace<B> {
         }
         active.mark_full();
         self.directory.sync_new_files()?;
-        (self.directory).write(|_| active.files().seal_best_effort_checked())
+        (self.directory).write(|_| active.files().seal(true))
     }
 
     /// Returns the offset below which segments can be removed, if there are any.

@@ -209,7 +209,7 @@ impl<B: Backend> Truncator<B> {
     ) -> Result<(), BoxedError> {
         let (backend, options) = (&*self.directory.begin_write()?, self.directory.options());
         copy.as_ref().map_or(Ok(()), CutCopy::free_spare)?;
-        writer.active().files().seal_best_effort_checked()?;
+        writer.active().files().seal(true)?;
         let kept = gap.map_or(next, |gap| gap.first);
         self.commit.set_durable(self.commit.durable().min(next));
         self.status.subscribers().notify_truncated(next);
@@ -240,7 +240,7 @@ impl<B: Backend> Truncator<B> {
             first == last || opened.segment.has_room_for(gap.offsets(), bytes_max)
         });
         if begin > first || !opened.takes_appends || !takes_it {
-            opened.segment.seal()?;
+            opened.segment.seal(false)?;
             bases.push(last);
             if let Some(gap) = wide {
                 create_gap_segment(backend, gap)?;
