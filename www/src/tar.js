@@ -56,7 +56,6 @@ export async function filesOf(archive) {
   /** @type {Map<string, Blob>} */
   const files = new Map();
   for await (const { name, contents } of entries(archive)) {
-    if (name === FORMAT_FILE) throw newerFormat("the log in the archive");
     if (files.has(name)) {
       throw new ProglogError("Corrupt", `the archive has "${name}" twice; make an archive of the log's directory alone`);
     }
@@ -105,6 +104,7 @@ export async function* entries(archive) {
     const name = path.slice(path.lastIndexOf("/") + 1);
     const isSparse = type === "S" || told.isSparse || path.includes("GNUSparseFile.");
     told = {};
+    if (name === FORMAT_FILE && type !== "5") throw newerFormat("the log in the archive");
     if ((isSparse || /^[1-46]$/.test(type)) && /^\d+\.(store|index)$/.test(name)) {
       throw new ProglogError("Corrupt", `"${name}" in the archive is a link, or a sparse file with its holes left out; make an archive of plain files, without \`tar --sparse\``);
     }

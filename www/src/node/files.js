@@ -202,8 +202,8 @@ export function checkDirectory(directory) {
 
 /** Throws if the log has a newer format. Call it before locking, which may create a file. @param {string} directory */
 function checkFormat(directory) {
-  const file = join(directory, FORMAT_FILE);
-  if (existsSync(file) && !lstatSync(file).isDirectory()) throw newerFormat(directory);
+  const found = existsSync(`${directory}/.`) && lstatSync(join(directory, FORMAT_FILE), { throwIfNoEntry: false });
+  if (found && !found.isDirectory()) throw newerFormat(directory);
 }
 
 /**

@@ -97,9 +97,13 @@ impl Verify {
         metadata::stray_warnings(dir).iter().for_each(|it| note(it));
         unwritten.iter().for_each(|it| note(&it.to_string()));
         verdict.sound &= unwritten.is_empty();
+        let mut refusal = None;
         for directory in directories {
-            // Fail instead of reporting the stream as damaged.
-            proglog::FsBackend::check_format(&directory)?;
+            // A newer format is not damage.
+            if let Err(e) = proglog::FsBackend::check_format(&directory) {
+                refusal = Some(e);
+                continue;
+            }
             let verified = metadata::unless_removed(&directory, || self.verify(&directory, true));
             if let Some(stream) = verified.unwrap_or_else(|it| Some(unchecked(&directory, it))) {
                 verdict.sound &= stream.sound;
@@ -109,6 +113,12 @@ impl Verify {
         verdict.missing = metadata::missing_from_snapshot(dir)?;
         verdict.missing.extend(metadata::missing_from_server(dir)?);
         verdict.sound &= verdict.missing.is_empty();
+        match refusal {
+            Some(e) if verdict.sound => return Err(e.into()),
+            // Do not hide the damage of other streams.
+            Some(e) => note(&e.to_string()),
+            None => {}
+        }
         let mut out = Vec::new();
         if self.json {
             write_json(&mut out, &verdict)?;
