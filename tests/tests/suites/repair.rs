@@ -75,7 +75,7 @@ fn what_is_intact_stays_and_what_is_lost_is_told() {
         let (frames, lost) = (met.count(&[Of::Frame]), met.count(&[Of::Lost]));
         assert!(lost > 900 && met.count(&[Of::Intact]) > 20_000, "{met:?}");
         assert!(cannot_tell * 150 < frames, "{met:?}");
-        assert!(claimed * 30 < lost, "{met:?}");
+        assert!(claimed * 100 < lost, "{met:?}");
         assert!(met.rewritten > 100 && met.made > 10, "{met:?}");
         assert!(met.torn_tails > 10 && met.trailing > 5, "{met:?}");
     }
