@@ -316,7 +316,10 @@ fn entries_without_flipped_zeros<F: BackendFile>(
     let points_to_start = |n| index.entry(n).map(|it| it.is_some_and(|(_, at)| at == 0));
     if entries > 1
         && points_to_start(entries - 1)?
-        && let Some((first, _)) = frame_before(store, 0, store.len())?
+        && let Some((first, end)) = frame_before(store, 0, store.len())?
+        // A zeroed store begins with what reads as an empty record at offset 0.
+        && end > LENGTH_BYTES as u64
+        && (first.first()..first.next()).contains(&base)
     {
         while entries > first.next().since(base).max(1) && points_to_start(entries - 1)? {
             entries -= 1;

@@ -163,7 +163,7 @@ fn a_frame_that_arises_by_chance_hides_no_record() -> Result<()> {
 }
 
 #[test]
-fn bytes_that_are_deleted_from_a_synced_record_cost_no_other() -> Result<()> {
+fn records_that_outlast_deleted_bytes_are_kept() -> Result<()> {
     let mut values = vec![vec![b'v'; 20]; 5];
     values[1] = vec![b'o'; 300];
     for ending in [Ending::Closed, Ending::Sealed, Ending::Killed] {
@@ -174,7 +174,10 @@ fn bytes_that_are_deleted_from_a_synced_record_cost_no_other() -> Result<()> {
         }) {
             let (mut changed, at) = (written.clone(), written.frames[1].start + skipped);
             changed.store.drain(at..at + bytes);
-            changed.check(1..2, &format!("{bytes} bytes from {at} on"))?;
+            // If the later records end before the claimed end, they look like a value that was cut short.
+            let is_ambiguous = bytes > written.frames[4].end - written.frames[1].end;
+            let damaged = if is_ambiguous { 1..5 } else { 1..2 };
+            changed.check(damaged, &format!("{bytes} bytes from {at} on"))?;
         }
     }
     Ok(())
@@ -197,6 +200,65 @@ fn a_store_that_is_cut_within_a_value_has_no_records_there() -> Result<()> {
             changed.check(1..4, &format!("cut at {at}"))?;
         }
     }
+    Ok(())
+}
+
+/// The value begins with the fields of a record, or with the end of one, and whole frames follow.
+#[test]
+fn a_store_that_is_cut_within_a_chunk_of_another_log_has_no_records_there() -> Result<()> {
+    for (skipped, ending) in [5, 8, 12]
+        .into_iter()
+        .flat_map(|n| ENDINGS.map(|it| (n, it)))
+    {
+        let mut values = vec![b"my own!".to_vec(); 4];
+        values[1] = foreign_frames(1..5)?.split_off(skipped);
+        let written = Written::of(&values, ending)?;
+        for at in written.frames[1].clone() {
+            let mut changed = written.clone();
+            changed.store.truncate(at);
+            changed.check(1..4, &format!("{skipped} bytes skipped, cut at {at}"))?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn fields_at_the_start_of_a_value_do_not_end_its_record() -> Result<()> {
+    let mut values = vec![b"order".to_vec(); 4];
+    values[1] = foreign_frames(1..8)?.split_off(8);
+    for ending in ENDINGS {
+        let mut written = Written::of(&values, ending)?;
+        written.store[written.frames[1].end - 1] ^= 1;
+        written.check(1..2, "a flipped bit")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn many_damaged_lengths_in_the_books_format_cost_no_other_records() -> Result<()> {
+    let mut store = Vec::new();
+    // Following all these frames at each wrong length would use up the search's budget.
+    for offset in 20_000..260_000_u32 {
+        let flipped = u8::from(offset % 2000 == 50);
+        store.extend([0, 0, 0, 0, flipped, 0, 0, 7, 0x0a, 1, b'v', 0x10]);
+        store.extend([offset | 0x80, (offset >> 7) | 0x80, offset >> 14].map(|it| it as u8));
+    }
+    let files = MemoryBackend::new();
+    files.insert("20000.store", store);
+    assert_eq!(Log::plan_repair_on(files, options())?.offsets_lost(), 120);
+    Ok(())
+}
+
+#[test]
+fn the_offsets_of_a_zeroed_store_are_not_reused() -> Result<()> {
+    let mut written = Written::of(&vec![b"order".to_vec(); 5], Ending::Closed)?;
+    written.store.fill(0);
+    let files = written.files();
+    // The first attempt rebuilds the index, with position 0 in every entry.
+    for _ in 0..2 {
+        assert!(Segment::open(&files, Offset(0), &options()).is_err());
+    }
+    assert_eq!(Log::open_on(files, options())?.next_offset(), Offset(5));
     Ok(())
 }
 

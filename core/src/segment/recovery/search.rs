@@ -114,7 +114,6 @@ impl<F: BackendFile> Scan<'_, F> {
             false => (start + 1, self.fields_of_killed_append(start)?),
         };
         let reserve = self.budget_bytes / 2;
-        let mut is_first = true;
         while let Some(at) = self.next_candidate(from, zeros_from)? {
             from = at + 1;
             if unfinished.contains(&at) {
@@ -125,7 +124,7 @@ impl<F: BackendFile> Scan<'_, F> {
                     return Ok(After::Record { position, offset });
                 }
                 if self.budget_bytes == 0 {
-                    if !is_confirmed && self.shows_unwritten_space(start, expected, zeros_from)? {
+                    if !is_confirmed && self.shows_unwritten_space(start, expected, at)? {
                         break;
                     }
                     // Report the bytes as damage, so that records among them are not cut off.
@@ -134,25 +133,24 @@ impl<F: BackendFile> Scan<'_, F> {
                 }
             } else if self.budget_bytes <= reserve {
                 from = extent.end;
-            } else if let (end, Some(_)) = self.chain(at..extent.end, reserve)? {
-                // These frames may be a part of the bad frame's value. They are not if they last to its end, or if the
-                // store ends with them, and the checksum of a synced record precedes them: then it has lost bytes.
-                let outlasts = end >= extent.end && self.may_be_followed(end)?;
-                let follows_deletion = is_confirmed
-                    && is_first
-                    && end >= zeros_from
-                    && self.ends_in_checksum(start, at - start)?;
-                if let Some(offset) = self.frame_after(start, expected, at)?
-                    && (outlasts
-                        || follows_deletion
-                        || self.is_record_with_length(start, at - start, expected)?)
+            } else {
+                let (position, offset) = (at, self.frame_after(start, expected, at)?);
+                if let Some(offset) = offset
+                    && self.is_record_with_length(start, at - start, expected)?
                 {
-                    let position = at;
+                    return Ok(After::Record { position, offset });
+                }
+                // These frames may be a part of the bad frame's value, unless they last to its end.
+                let (end, _) = self.chain(at..extent.end, reserve)?;
+                if let Some(offset) = offset
+                    && end >= extent.end
+                    && self.may_be_followed(end)?
+                {
                     return Ok(After::Record { position, offset });
                 }
                 // Without a checksum, a few bytes can be a frame by chance, and may overlap a real one.
                 if self.ends_in_checksum(at, end - at)? {
-                    (from, is_first) = (end, false);
+                    from = end;
                 }
             }
         }
@@ -171,9 +169,12 @@ impl<F: BackendFile> Scan<'_, F> {
                 // If their own length precedes them, the bad bytes end before that.
                 let frame = fields.saturating_sub(LENGTH_BYTES as u64);
                 let is_whole = frame > start && self.said_end(frame)? == end;
-                let end = if is_whole { frame } else { end };
-                let is_proven = true;
-                return Ok(Extent { end, is_proven });
+                // Otherwise allow for one inserted byte. After that, the fields may be the beginning of a value.
+                if is_whole || fields <= start + LENGTH_BYTES as u64 + 1 {
+                    let end = if is_whole { frame } else { end };
+                    let is_proven = true;
+                    return Ok(Extent { end, is_proven });
+                }
             }
         }
         // A checksum field in its place supports the length, also if the record has lost or gained a byte.
@@ -197,9 +198,15 @@ impl<F: BackendFile> Scan<'_, F> {
         let Some((end, true)) = self.skip_fields(start..self.window.length())? else {
             return Ok(None);
         };
-        let fields = self.read_aside(start, end - start)?;
-        let frame = fields.map(|fields| [&(end - start).to_be_bytes(), &fields[..]].concat());
-        Ok(frame.filter(|frame| checksum_matches(frame)).map(|_| end))
+        let bytes = usize::try_from(end - start + LENGTH_BYTES as u64).ok();
+        let Some(bytes) = bytes.filter(|_| self.spend(READ_COST_BYTES.max(end - start))) else {
+            return Ok(None);
+        };
+        let store = self.window.store();
+        let mut frame = crate::segment::zeros(bytes, store.name())?;
+        frame[..LENGTH_BYTES].copy_from_slice(&(end - start).to_be_bytes());
+        store.read_at(&mut frame[LENGTH_BYTES..], start)?;
+        Ok(checksum_matches(&frame).then_some(end))
     }
 
     /// Skips fields, without reading their contents, up to a checksum or the end of `bytes`. Returns where they end, and
