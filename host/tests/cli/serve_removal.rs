@@ -472,10 +472,14 @@ fn a_dry_run_within_a_gap_between_segments_agrees_with_the_truncation() {
     let (url, input) = (site.url("s"), site.beside("input"));
     let lines = [0, 1_u64 << 33].map(|it| format!(r#"{{"offset":{it},"value":"MQ=="}}"#));
     fs::write(&input, lines.join("\n")).unwrap();
-    assert_eq!(site.run("import", &[&url, &input, &"--keep-gaps"]).0, 0);
-    let (_, predicted) = site.run("truncate", &[&url, &"--before=100", &"--dry-run"]);
-    assert_eq!(
-        site.run("truncate", &[&url, &"--before=100"]),
-        (0, predicted.replace("would remove", "removed"))
-    );
+    let directory = site.beside("log");
+    for log in [&url as &dyn AsRef<std::ffi::OsStr>, &directory] {
+        assert_eq!(site.run("import", &[log, &input, &"--keep-gaps"]).0, 0);
+        let (_, predicted) = site.run("truncate", &[log, &"--before=100", &"--dry-run"]);
+        assert!(predicted.starts_with("would remove 0..=0"), "{predicted}");
+        assert_eq!(
+            site.run("truncate", &[log, &"--before=100"]),
+            (0, predicted.replace("would remove", "removed"))
+        );
+    }
 }

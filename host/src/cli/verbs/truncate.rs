@@ -247,12 +247,17 @@ fn predict(
                 _ if offset == next => next,
                 first_left => first_left.unwrap_or(lowest),
             };
-            // A server on a cluster lists one segment, but removes it block by block.
-            let may_have_blocks = target.capabilities().has_server && held.contains(&offset);
-            let block = may_have_blocks.then(|| log.locate(offset).ok()).flatten();
-            // A gap between two segments is stored in the later one, but the earlier one stays.
-            let block = block.filter(|it| it.segment <= offset);
-            Ok(block.map_or(lowest, |it| it.segment.max(lowest))..next)
+            let found = held.contains(&offset).then(|| log.locate(offset).ok());
+            let first = match found.flatten() {
+                // A wide gap has a segment of its own, which is named after its last offset.
+                Some(it) if it.segment > offset => (it.gap)
+                    .filter(|_| segments.iter().any(|segment| segment.base == it.segment))
+                    .map(|gap| gap.first),
+                // A server on a cluster lists one segment, but removes it block by block.
+                Some(it) if target.capabilities().has_server => Some(it.segment),
+                _ => None,
+            };
+            Ok(first.map_or(lowest, |it| it.max(lowest))..next)
         }
         Truncation::After(offset) => {
             let end = offset.next();
