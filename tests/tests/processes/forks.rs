@@ -5,18 +5,18 @@ use std::{
     io::{self, Read},
     path::Path,
     process::{self, Command},
-    time::Duration,
+    sync::atomic::{AtomicU64, Ordering::SeqCst},
+    time::{Duration, Instant},
 };
 
 use libtest_mimic::Trial;
-use proglog::{AppendOptions, NewRecord, Offset, Options};
+use proglog::{AppendOptions, Clock, NewRecord, Offset, Options, Retention};
 use proglog_host::{Engine, EngineKind, ErrorKind, Mode, open};
 use tempfile::TempDir;
 
 /// The environment variable that makes the test binary run a scenario. Its value is `TEST DIRECTORY`.
 const CHILD: &str = "PROGLOG_FORKS_CHILD";
 const RECORDS: u64 = 20;
-const AWAITED: &str = "a_daemon_queues_appends_and_closes";
 
 type Open<'a> = &'a dyn Fn() -> proglog_host::Result<Box<dyn Engine>>;
 /// A name, and a program that must leave [`RECORDS`] records.
@@ -70,6 +70,14 @@ const SCENARIOS: [Scenario; 6] = [
     }),
 ];
 
+/// A scenario for what only `Log` has. Its program takes the directory.
+type NativeScenario = (&'static str, fn(&str));
+
+const NATIVE: [NativeScenario; 2] = [
+    ("a_daemon_queues_appends_and_closes", queue_in_daemon),
+    ("a_daemon_removes_expired_records", expire_in_daemon),
+];
+
 /// Lets a child do `work` with its copy of the log, after the parent has appended to its own.
 fn beside_parent(open: Open<'_>, work: fn(Box<dyn Engine>)) {
     let log = open().unwrap();
@@ -88,11 +96,27 @@ fn beside_parent(open: Open<'_>, work: fn(Box<dyn Engine>)) {
     log.close().unwrap();
 }
 
-fn queue_in_daemon(directory: &str) -> ! {
+fn queue_in_daemon(directory: &str) {
     let log = daemonize(proglog::Log::open(directory, Options::new()).unwrap());
     drop(log.append_batch_async((0..RECORDS).map(|_| "paid"), AppendOptions::new()));
     log.close().unwrap();
-    process::exit(0);
+}
+
+fn expire_in_daemon(directory: &str) {
+    static NOW_MS: AtomicU64 = AtomicU64::new(1_800_000_000_000);
+    let options = Options::new()
+        .retention(Retention::new().age_max(Duration::from_secs(8)))
+        .clock(Clock::custom(|| NOW_MS.load(SeqCst)));
+    let log = daemonize(proglog::Log::open(directory, options).unwrap());
+    log.append("soon too old").unwrap();
+    NOW_MS.fetch_add(9000, SeqCst);
+    let began = Instant::now();
+    while log.lowest_offset() == Offset(0) {
+        assert!(began.elapsed().as_secs() < 60, "the record was not removed");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    append(&log, RECORDS);
+    log.close().unwrap();
 }
 
 /// Returns in a child whose parent has exited.
@@ -149,8 +173,9 @@ fn tests() -> impl Iterator<Item = (String, EngineKind, Options, Scenario)> {
 pub(crate) fn run_child() {
     let Ok(child) = env::var(CHILD) else { return };
     let (name, directory) = child.split_once(' ').unwrap();
-    if name == AWAITED {
-        queue_in_daemon(directory);
+    if let Some((_, program)) = NATIVE.iter().find(|it| it.0 == name) {
+        program(directory);
+        process::exit(0);
     }
     let (_, engine, options, (_, program)) = tests().find(|it| it.0 == name).unwrap();
     program(&|| open(engine, Path::new(directory), Mode::Write, options.clone()));
@@ -158,7 +183,9 @@ pub(crate) fn run_child() {
 }
 
 pub(crate) fn trials() -> impl Iterator<Item = Trial> {
-    let names = tests().map(|it| it.0).chain([AWAITED.to_owned()]);
+    let names = tests()
+        .map(|it| it.0)
+        .chain(NATIVE.map(|it| it.0.to_owned()));
     names.map(|name| {
         Trial::test(name.clone(), move || {
             let directory = TempDir::new()?;

@@ -112,7 +112,6 @@ impl<B: Backend> Writer<B> {
     /// Counts an append of `bytes` bytes, whose records end at the offset `end`.
     #[inline]
     pub(crate) fn count_append(&self, writer: &mut WriterState<B>, end: Offset, bytes: u64) {
-        self.status.owner().claim();
         self.appended.store(end.0, Relaxed);
         if let Some(unsynced) = &mut writer.unsynced_bytes {
             *unsynced += bytes;
