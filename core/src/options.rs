@@ -310,11 +310,11 @@ impl Retention {
     }
 
     /// Sets the maximum total size of all stores, in bytes. The oldest segments are removed until the total fits, but
-    /// the active segment always stays.
+    /// the active segment always stays. Until that segment ends, the log can exceed the limit by its size.
     ///
-    /// If the limit is below 64 MiB and [`Options::segment_bytes_max`](Options::segment_bytes_max()) has its default,
-    /// segments get an eighth of the limit, and at least 4 KiB. A segment with more than a quarter of the limit, such
-    /// as one from before the limit was set, then stays until newer records fill the limit.
+    /// If the limit is below 64 MiB and [`Options::segment_bytes_max`](Options::segment_bytes_max()) is 64 MiB, its
+    /// default, segments get an eighth of the limit, and at least 4 KiB. A segment with more than a quarter of the limit,
+    /// such as one from before the limit was set, then stays until newer records fill the limit.
     #[must_use]
     pub fn bytes_max(mut self, bytes: u64) -> Self {
         self.bytes_max = Some(bytes);
@@ -328,6 +328,10 @@ impl Retention {
     /// The log begins a new segment once the first record of the active one has reached a quarter of this age. So every
     /// record is removed by the time it is 1.25 times `age` old, or at the next
     /// [`Log::enforce_retention`](crate::Log::enforce_retention) after that.
+    ///
+    /// A log that is opened more than a day after its last append distrusts the clock for an hour, and keeps records
+    /// longer. A short program that runs so rarely should call
+    /// [`Log::enforce_retention_with`](crate::Log::enforce_retention_with), which trusts the clock.
     ///
     /// A segment without arrival times is removed when a later segment expires. Times more than a day in the future are
     /// ignored. Without a clock, or if no record has an arrival time, nothing expires.

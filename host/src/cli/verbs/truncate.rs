@@ -128,7 +128,9 @@ impl Truncate {
         let is_gone = |segment: &&SegmentSummary| {
             segment.base < after.start || (segment.base >= after.end && segment.base < before.end)
         };
-        let second = segments.get(1).map(|segment| segment.base);
+        // After a wide gap, the second segment's base is far above the first one's last record.
+        let first = segments.first().filter(|it| it.base < it.next);
+        let second = (segments.get(1)).map(|second| first.map_or(second.base, |it| it.next));
         let segments = segments.iter().filter(is_gone).count() as u64;
         let mut summary = serde_json::json!({
             "removed": removed, "segments": segments,
@@ -166,7 +168,7 @@ impl Truncate {
 }
 
 impl Limit {
-    /// Explains why nothing was removed. `held` is the log's offset range, and `second` the base of its second segment.
+    /// Explains why nothing was removed. `held` is the log's offset range, and `second` where its second segment begins.
     fn why_nothing(self, held: &Range<Offset>, second: Option<Offset>) -> String {
         if held.start == held.end {
             return "the log is empty".to_owned();
