@@ -75,7 +75,9 @@ impl<B: Backend> AwaitedAppends<B> {
         options: AppendOptions,
     ) -> Arc<Outcome> {
         // Claim the log now, or a forked child's close would not wait for this append.
-        self.scheduler.claim();
+        if !self.directory.status().owner().is_current() {
+            self.scheduler.claim();
+        }
         let outcome = Arc::<Outcome>::default();
         let mut append = Some(Queued::new(records, options, &outcome));
         self.scheduler.sealer().submit(|has_appends| {

@@ -80,13 +80,11 @@ impl<B: Backend> Scheduler<B> {
     }
 
     /// Makes a forked child the log's owner, and starts the worker again for the timed tasks that the fork has stopped.
-    #[inline]
+    #[cold]
+    #[inline(never)]
     pub(crate) fn claim(&self) {
-        let owner = self.directory.status().owner();
-        if !owner.is_current() {
-            owner.claim();
-            self.worker.submit(|_| ());
-        }
+        self.directory.status().owner().claim();
+        self.worker.submit(|_| ());
     }
 
     /// Schedules the work that follows the end of a segment. A log without threads does it on the calling thread, which
