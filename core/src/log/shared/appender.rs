@@ -153,8 +153,8 @@ impl<B: Backend> Appender<B> {
     }
 
     /// Returns `writer` if the active segment is empty, or is not old and has room for `records` records totalling
-    /// `bytes` bytes. Otherwise begins the next segment (or, if too many are unsealed, seals one) and returns `None`: the caller must
-    /// retry.
+    /// `bytes` bytes. Otherwise begins the next segment (or, if too many are unsealed, seals one) and returns `None`:
+    /// the caller must retry.
     #[cold]
     fn with_room<'a>(
         &'a self,

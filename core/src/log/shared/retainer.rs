@@ -80,7 +80,7 @@ impl<B: Backend> Retainer<B> {
         lock(&self.age_clock).ahead()
     }
 
-    /// Returns whether a segment has ended since retention was last enforced.
+    /// Returns whether the log has retention to catch up on, as after the end of a segment.
     pub(crate) fn is_due(&self) -> bool {
         !self.directory.options().retention.is_unlimited()
             && self.commit.writer().is_retention_due()
@@ -123,8 +123,8 @@ impl<B: Backend> Retainer<B> {
         enforced
     }
 
-    /// Returns the retention that is safe to enforce now, and the time. Calls the user's clock, which must not delay
-    /// appends or removals.
+    /// Returns the retention that is safe to enforce now, and the time. Calls the user's clock, so hold neither
+    /// the truncator's lock nor the writer's.
     fn guarded_retention(&self) -> (Retention, Option<u64>) {
         let retention = &self.directory.options().retention;
         let Some(wall_ms) = retention

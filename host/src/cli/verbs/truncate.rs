@@ -168,7 +168,8 @@ impl Truncate {
 }
 
 impl Limit {
-    /// Explains why nothing was removed. `held` is the log's offset range, and `second` where its second segment begins.
+    /// Explains why nothing was removed. `held` is the log's offset range, and `second` the offset after its first
+    /// segment, if it has another.
     fn why_nothing(self, held: &Range<Offset>, second: Option<Offset>) -> String {
         if held.start == held.end {
             return "the log is empty".to_owned();

@@ -36,7 +36,8 @@ impl<B: Backend> Directory<B> {
         })?
     }
 
-    /// Returns a guard. Use it directly only for temporary files, whose failure does not concern the log.
+    /// Returns a guard, which poisons nothing. Use it directly only for a change whose failure does not concern the log,
+    /// such as a temporary file, or within [`Directory::write`].
     pub(crate) fn begin_write(&self) -> Result<WriteGuard<'_, B>, BoxedError> {
         let mut writes = lock(&self.writes);
         self.status.check_open()?;
