@@ -13,15 +13,18 @@ import threading
 import time
 import weakref
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from wasmtime import Engine, FuncType, Linker, Module, Store, ValType, WasiConfig
+from wasmtime import Config, Engine, FuncType, Linker, Module, Store, ValType, WasiConfig
 
 if TYPE_CHECKING:
     from typing import Self
 
-ENGINE = Engine()
+CONFIG = Config()
+CONFIG.macos_use_mach_ports = False  # With Mach ports, wasmtime aborts in a forked child.
+ENGINE = Engine(CONFIG)
 MODULE = Path(__file__).absolute().with_name("proglog_wasi.wasm")
 # The names of the statuses -1, -2 and so on.
 KINDS = [
@@ -45,6 +48,12 @@ KINDS = [
 VALUE, OFFSET, GAP_RECORDS = 1, 2, 12
 WASI_EIO = 29
 
+# The process that has opened a log. Wasmtime's WASI then relies on threads, which a forked child does not have.
+_owner_pid: int | None = None
+_logs: weakref.WeakSet[Log] = weakref.WeakSet()
+# A fork waits for this mutex, so that no child inherits half a compilation, or a lock that `_logs` does not list.
+_opening = threading.RLock()
+
 
 class LogError(Exception):
     """A failed call. Its `kind` is one of KINDS."""
@@ -58,12 +67,19 @@ class LogError(Exception):
 
 
 class Log:
-    """The one writer of a log's directory, which it creates if missing. Threads can share it, but processes cannot."""
+    """The one writer of a log's directory, which it creates if missing. Threads can share it, but processes cannot.
+
+    A process that is forked after any log was opened can neither use nor open one. Its `close` does nothing.
+    """
 
     def __init__(self, directory: str | Path, record_bytes_max: int = 16 << 20) -> None:
-        module, path = _compile(), Path(directory).resolve()
-        fd = _lock(path)
-        self._unlock = weakref.finalize(self, os.close, fd)
+        global _owner_pid
+        with _unless_forked(_opening):
+            module, path = _compile(), Path(directory).resolve()
+            fd = _lock(path)
+            _owner_pid = os.getpid()
+            self._unlock = weakref.finalize(self, _unlock, fd)
+            _logs.add(self)
         self._mutex = threading.Lock()
         self._store = Store(ENGINE)
         try:
@@ -76,7 +92,7 @@ class Log:
     def append(self, value: bytes) -> int:
         """Appends a record, and returns its offset once it is on stable storage."""
         now_ms, synced, any_offset = time.time_ns() // 1_000_000, 1, -1
-        with self._mutex:
+        with _unless_forked(self._mutex):
             buffer = self._put(value)
             offset = self._call_unchecked("append", self._handle, *buffer, now_ms, synced, any_offset)
             if buffer[1]:
@@ -90,7 +106,7 @@ class Log:
     def scan(self, start: int | None = None) -> Iterator[tuple[int, bytes]]:
         """Yields the offset and the value of each record, from `start` or from the beginning."""
         if start is None:
-            with self._mutex:
+            with _unless_forked(self._mutex):
                 start = self._call("lowest_offset", self._handle)
         while records := list(self._records("read_batch", start, 1 << 20)):
             yield from records
@@ -98,6 +114,8 @@ class Log:
 
     def close(self) -> None:
         """Closes the log, and releases its lock."""
+        if _is_forked():
+            return
         with self._mutex:
             try:
                 if self._unlock.alive:
@@ -114,7 +132,7 @@ class Log:
     def _records(self, name: str, offset: int, *arguments: int) -> Iterator[tuple[int, bytes]]:
         if not isinstance(offset, int) or not 0 <= offset < 1 << 63:
             raise LogError("InvalidArgument", f"{offset!r} is not an offset; give an integer from 0 to 2**63 - 1")
-        with self._mutex:
+        with _unless_forked(self._mutex):
             return _decode(self._unpack(self._call(name, self._handle, offset, *arguments)))
 
     def _call(self, name: str, *arguments: int) -> int:
@@ -154,6 +172,28 @@ class Log:
         self._unlock()
 
 
+def _is_forked() -> bool:
+    return _owner_pid not in (None, os.getpid())
+
+
+def _unless_forked(mutex: AbstractContextManager[bool]) -> AbstractContextManager[bool]:
+    """Refuses a child before it waits for a mutex, which one of its parent's threads may have held at the fork."""
+    if _is_forked():
+        advice = 'fork before you open any log, or use multiprocessing.get_context("spawn")'
+        raise LogError("InvalidArgument", f"wasmtime cannot run in a process forked after a log was opened; {advice}")
+    return mutex
+
+
+def _after_fork_in_child() -> None:
+    """Closes the inherited descriptors, which would keep the logs locked if the parent were killed."""
+    _opening.release()
+    for log in _logs:
+        log._unlock()
+
+
+os.register_at_fork(before=_opening.acquire, after_in_parent=_opening.release, after_in_child=_after_fork_in_child)
+
+
 @functools.cache
 def _compile() -> Module:
     return Module(ENGINE, MODULE.read_bytes())
@@ -178,6 +218,12 @@ def _lock(path: Path) -> int:
         os.close(fd)
         raise LogError("Locked", f"another writer has {path} open; close that one first") from None
     return fd
+
+
+def _unlock(fd: int) -> None:
+    if not _is_forked():
+        fcntl.flock(fd, fcntl.LOCK_UN)  # Closing is not enough while a child still has a copy of the descriptor.
+    os.close(fd)
 
 
 def _sync(fd: int) -> None:

@@ -80,11 +80,13 @@ test("the Python example prints a record of 3 MiB, skips a gap, and appends with
   assert.ok(beforeMs <= record.timestamp_ms && record.timestamp_ms <= Date.now(), JSON.stringify(record));
 });
 
-test("the Python class passes its own tests", () => {
-  const command = ["env", `PYTHONPATH=${join(scratch.path, "wasm")}`, PYTHON, join(ROOT, "www/test/example_test.py")];
-  const { status, stderr } = run(newDirectory("class"), command);
-  assert.equal(status, 0, stderr);
-});
+for (const file of ["example_test.py", "example_fork_test.py"]) {
+  test(`the Python class passes ${file}`, () => {
+    const command = ["env", `PYTHONPATH=${join(scratch.path, "wasm")}`, PYTHON, join(ROOT, "www/test", file)];
+    const { status, stderr } = run(newDirectory(file), command);
+    assert.equal(status, 0, stderr);
+  });
+}
 
 test("the component keeps out a server and itself, until its log is closed", async () => {
   const log = await component.open("locked");
