@@ -675,6 +675,30 @@ test("an approved tool without a result does not make the later questions fail",
   await show([tab], "ready", "a", "<tool-pay output-error>", "b", "B");
 });
 
+test("an approval that arrives during a deletion does not run its tool again", async (t) => {
+  let payments = 0;
+  const pay = anyTool(() => (++payments === 1 ? new Promise(() => {}) : "paid"));
+  const parts = (/** @type {any[]} */ prompt) => (prompt.length === 1 ? [call("pay"), finish("tool-calls")] : [finish()]);
+  const backend = new Backend("the app", modelled(parts, { tools: { pay }, toolApproval: { pay: "user-approval" } }), { timeoutSeconds: 3 });
+  const tab = backend.open();
+  await tab.sendMessage({ text: "a" });
+  await tab.addToolApprovalResponse({ id: /** @type {any} */ (tab.lastMessage?.parts.at(-1)).approval.id, approved: true });
+  const body = JSON.stringify({ messages: tab.messages });
+  void tab.sendMessage();
+  await until(() => payments === 1);
+
+  // The turns are erased by now, and the app's history still has the waiting tool.
+  const approveAgain = t.mock.fn(async () => {
+    await backend.fetch("", { method: "POST", body });
+    await Promise.all(backend.written);
+  });
+  intercept(t, async (_, init) => void (`${init.body}`.includes('"type":"remove"') && (await approveAgain())));
+  await backend.answers.delete(backend.who);
+  assert.notEqual(approveAgain.mock.callCount(), 0);
+  assert.equal(payments, 1);
+  await show([tab, backend.open()], "ready");
+});
+
 test("a step that was stopped before it added anything can be asked for again", async () => {
   const locate = { type: "tool-input-available", toolCallId: "c", toolName: "locate", input: {} };
   const replies = [streamOf([locate]), new ReadableStream(), streamOf(say("Oslo"))];

@@ -231,6 +231,8 @@ export class Answers {
       const chat = await turns.chat();
       const taker = chat.turns.get(turn) ?? takerOf(chat, last, version);
       if (taker) return { grant, taker: taker.turn };
+      // One of the erased turns may have taken this step.
+      if (last?.role === "assistant" && this.#history && turns.isBeingDeleted) return { grant };
       const change = this.#history ? changeOf(chat, sent, version, idsIn(drops, chat.messages)) : { drops: [], sets: [] };
       if (!change) return { grant };
       if (isAlone) change.sets = change.sets.filter((it) => it === last || it.role !== "user");

@@ -218,7 +218,8 @@ export class Turns {
     if (running) await this.stop(running.turn);
     const chat = typeof this.history === "function" ? await this.chat() : new Transcript();
     const ids = [...new Set([...chat.messages.map((it) => it.id), ...chat.addedIds])];
-    await server.erase(this.stream);
+    // Without its stream, the chat would look like one whose turns have expired, and whose waiting tools have not run.
+    await server.erase(this.stream, { keepsFirst: ids.length > 0 });
     await this.read();
     // Hide what the app's history has until the app has deleted it, and what an `onEnd` that is under way may store.
     const version = crypto.randomUUID();
@@ -233,6 +234,11 @@ export class Turns {
     for (const name of names) if (!kept.has(name)) await server.erase(name);
     await server.eraseExpired(prefix);
     await this.announce();
+  }
+
+  /** Whether a deletion has erased the turns, but has not yet hidden the app's history. Any other stream has a turn or a removal. */
+  get isBeingDeleted() {
+    return this.#records.length > 0 && !this.#records.some((it) => it.type === "turn" || it.type === "remove");
   }
 
   /** Identifies the latest removal. */
