@@ -131,7 +131,6 @@ impl GuestLog {
         {
             return Err(error);
         }
-        runner.owner.claim();
         runner.check_age();
         let names_made = runner.directory.names_made();
         let (appended, ticket) = runner.change_quietly(call)?;
@@ -149,7 +148,9 @@ impl GuestLog {
     pub(super) fn append_frames(&self, frames: &Frames) -> Result<()> {
         self.extend(|guest| {
             guest.sync_hidden()?;
-            Ok((guest.append_frames(frames)?, None))
+            guest.append_frames(frames)?;
+            self.runner.claim_if(!frames.is_empty());
+            Ok(((), None))
         })
     }
 
@@ -195,7 +196,9 @@ impl OpenLog for GuestLog {
                 now_ms = now_ms.max(latest_ms);
             }
             appended_ms.store(now_ms, Relaxed);
-            guest.append(records, how, now_ms)
+            let appended = guest.append(records, how, now_ms)?;
+            self.runner.claim_if(!records.is_empty());
+            Ok(appended)
         })?;
         if !records.is_empty() {
             self.sync_later(how.durability.unwrap_or(self.runner.options.durability));
@@ -206,7 +209,10 @@ impl OpenLog for GuestLog {
     fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()> {
         self.extend(|guest| {
             guest.sync_hidden()?;
-            Ok((guest.skip_to(next, cause)?, None))
+            let end = guest.end()?;
+            guest.skip_to(next, cause)?;
+            self.runner.claim_if(next > end);
+            Ok(((), None))
         })?;
         self.sync_later(self.runner.options.durability);
         Ok(())
@@ -292,8 +298,22 @@ impl Runner {
 
     /// Runs a call other than an append that may change the log, and then wakes the subscriptions.
     pub(super) fn change<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
-        self.change_quietly(|guest| guest.sync_hidden().and_then(|()| call(guest)))
-            .inspect(|_| self.opener.changes.note())
+        let file_changes = || self.directory.names_made() + self.opener.removals.count();
+        self.change_quietly(|guest| {
+            let before = file_changes();
+            let result = guest.sync_hidden().and_then(|()| call(guest));
+            self.claim_if(file_changes() != before);
+            result
+        })
+        .inspect(|_| self.opener.changes.note())
+    }
+
+    /// Makes a forked child the log's owner if its call has appended or removed records.
+    #[inline]
+    fn claim_if(&self, has_written: bool) {
+        if has_written {
+            self.owner.claim();
+        }
     }
 
     /// Runs a call that may poison the log. If the log becomes poisoned, stores the error in `poison`. Wakes the

@@ -2,7 +2,6 @@
 
 use std::{
     ops::Range,
-    sync::{Mutex, MutexGuard},
     time::{Duration, Instant},
 };
 
@@ -26,7 +25,7 @@ const SLICE: Duration = Duration::from_millis(1);
 impl Runner {
     pub(super) fn compact(&self, compaction: &Compaction) -> Result<Compacted> {
         let now_ms = self.or_now(compaction.now_ms);
-        let _alone = self.begin_removal(&self.turns.rewriting);
+        let _alone = lock(&self.turns.rewriting);
         let mut compacted: Compacted =
             self.run(|guest| guest.begin_compaction(compaction, now_ms))?;
         for left_alone in &mut compacted.left_alone {
@@ -41,7 +40,7 @@ impl Runner {
     pub(super) fn redact(&self, offset: Offset) -> Result<bool> {
         // While this call waits for its turn, a truncation may give the offset to another record.
         let truncations = self.opener.removals.watch();
-        let _alone = self.begin_removal(&self.turns.rewriting);
+        let _alone = lock(&self.turns.rewriting);
         let begun = self.call(|guest| match truncations.take() {
             Some(next) if next <= offset => match self.poison.get() {
                 // The truncation may have failed and left the record in its file.
@@ -55,14 +54,8 @@ impl Runner {
         Ok(is_shared)
     }
 
-    /// Waits for the turn of a call that removes records, which makes a forked child the log's owner.
-    fn begin_removal<'a>(&self, turn: &'a Mutex<()>) -> MutexGuard<'a, ()> {
-        self.owner.claim();
-        lock(turn)
-    }
-
     pub(super) fn truncate_before(&self, offset: Offset) -> Result<()> {
-        let _alone = self.begin_removal(&self.turns.removing);
+        let _alone = lock(&self.turns.removing);
         // An offset beyond the end is refused, and must remove nothing.
         self.remove_in_steps(|guest| Ok((offset <= guest.next_offset()?).then_some(offset)))?;
         self.change(|guest| guest.truncate_before(offset))
@@ -80,7 +73,7 @@ impl Runner {
         now_ms: Option<u64>,
     ) -> Result<()> {
         let now_ms = self.or_now(now_ms);
-        let _alone = self.begin_removal(&self.turns.removing);
+        let _alone = lock(&self.turns.removing);
         self.remove_in_steps(|guest| guest.retained_from(retention, now_ms).map(Some))?;
         self.change(|guest| guest.enforce_retention_with(retention, now_ms))
     }
@@ -168,7 +161,7 @@ impl Runner {
     }
 
     pub(super) fn truncate_after(&self, offset: Offset) -> Result<()> {
-        let _alone = self.begin_removal(&self.turns.removing);
+        let _alone = lock(&self.turns.removing);
         let next = offset.next();
         // An older segment may become the active one.
         *lock(&self.young_ms) = 0..0;
@@ -185,7 +178,7 @@ impl Runner {
     }
 
     pub(super) fn reset(&self) -> Result<()> {
-        let _alone = self.begin_removal(&self.turns.removing);
+        let _alone = lock(&self.turns.removing);
         self.change(|guest| {
             let end = guest.end()?.max(guest.appended_end);
             let reset = guest.reset();

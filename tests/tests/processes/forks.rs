@@ -10,7 +10,7 @@ use std::{
 };
 
 use libtest_mimic::Trial;
-use proglog::{AppendOptions, Clock, NewRecord, Offset, Options, Retention};
+use proglog::{AppendOptions, Clock, GapCause, NewRecord, Offset, Options, Retention};
 use proglog_host::{Engine, EngineKind, ErrorKind, Mode, open};
 use tempfile::TempDir;
 
@@ -22,7 +22,7 @@ type Open<'a> = &'a dyn Fn() -> proglog_host::Result<Box<dyn Engine>>;
 /// A name, and a program that must leave [`RECORDS`] records.
 type Scenario = (&'static str, fn(Open<'_>));
 
-const SCENARIOS: [Scenario; 6] = [
+const SCENARIOS: [Scenario; 8] = [
     ("a_forked_child_drops_the_log", |open| {
         beside_parent(open, drop)
     }),
@@ -33,6 +33,24 @@ const SCENARIOS: [Scenario; 6] = [
             log.sync().unwrap();
             log.close().unwrap();
         });
+    }),
+    ("a_forked_child_makes_calls_that_change_nothing", |open| {
+        beside_parent(open, |log| {
+            log.enforce_retention().unwrap();
+            log.truncate_before(Offset(0)).unwrap();
+            log.truncate_after(Offset(RECORDS)).unwrap();
+            log.skip_to_because(Offset(1), GapCause::Skipped).unwrap();
+            log.append_batch(&[]).unwrap();
+            let if_empty = AppendOptions::new().expected_next_offset(0);
+            log.append_batch_with(&["no".into()], if_empty).unwrap_err();
+        });
+    }),
+    ("a_daemon_only_removes_a_record", |open| {
+        let log = open().unwrap();
+        append(&*log, RECORDS + 1);
+        let log = daemonize(log);
+        log.truncate_after(Offset(RECORDS - 1)).unwrap();
+        log.close().unwrap();
     }),
     ("a_daemon_keeps_writing", |open| {
         let log = daemonize(open().unwrap());
