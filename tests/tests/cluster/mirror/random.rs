@@ -75,6 +75,8 @@ struct Model {
     /// The copy's next offset at that time.
     end: u64,
     deleted_keys: BTreeSet<Vec<u8>>,
+    /// The offsets that were redacted on request. If one was compacted before, its gap does not show the redaction.
+    redacted: BTreeSet<u64>,
     /// Whether the stream was cut or deleted since then, so that the mirror may refuse it.
     has_diverged: bool,
 }
@@ -178,7 +180,7 @@ fn operate(server: &Server, name: &str, model: &mut Model, step: u64, rng: &mut 
         }
         24..34 => send("POST /v1/compact/*", &[], DROP_TOMBSTONES),
         34..38 => remove("before"),
-        38..42 => remove("offset"),
+        38..42 => remove("offset") && model.redacted.insert(offset),
         42 => send(&server.summary_request(name), &[], &value),
         43 => send(
             &(server.summary_request(name) + "&history=keep"),
@@ -239,6 +241,7 @@ impl Model {
             let gap = source.locate(Offset(offset)).ok().and_then(|it| it.gap);
             gap.is_some_and(|it| it.cause == GapCause::Redacted)
                 || redacted.iter().any(|it| (it.0..=it.1).contains(&offset))
+                || self.redacted.contains(&offset)
         };
         let is_redacted = |record: &Record| is_redacted_at(record.offset().0);
         assert!(
