@@ -1,7 +1,7 @@
 //! Reads frames.
 
 use prost::encoding::encoded_len_varint;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 use super::{
     BATCH_RECORDS, BATCH_REMAINING, BYTES, CHECKSUM, CHECKSUM_BYTES, FIXED32, FIXED64, GAP_RECORDS,
@@ -285,16 +285,19 @@ fn is_checked_but_for_one_bit(frame: &[u8]) -> bool {
     if frame.get(TAG) != Some(&VALUE) {
         return false;
     }
-    let mut flipped = frame.to_vec();
+    let Some(([covered @ .., CHECKSUM], checksum)) = frame.split_last_chunk::<8>() else {
+        return false;
+    };
     (0..5 * 8).any(|bit| {
-        let at = TAG + 1 + bit / 8;
-        if at >= flipped.len() {
+        // Hash the frame in parts, because there may be no memory for a copy.
+        let Some((before, [byte, after @ ..])) = covered.split_at_checked(TAG + 1 + bit / 8) else {
             return false;
+        };
+        let mut hasher = Xxh3Default::new();
+        for part in [before, &[byte ^ (1 << (bit % 8))], after] {
+            hasher.update(part);
         }
-        flipped[at] ^= 1 << (bit % 8);
-        let whole = checksum_matches(&flipped);
-        flipped[at] ^= 1 << (bit % 8);
-        whole
+        hasher.digest() == u64::from_le_bytes(*checksum)
     })
 }
 
