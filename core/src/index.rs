@@ -17,6 +17,7 @@ use crate::{
     Error, Result, Tail, Views,
     error::BoxedError,
     format::{ENTRY, ENTRY_BYTES, decode_entry, encode_entry},
+    memory,
     storage::{
         BackendFile,
         unreadable::{read_around, unreadable},
@@ -340,7 +341,7 @@ impl<F: BackendFile> Index<F> {
     /// # Errors
     ///
     /// [`Error::IndexFull`] if there is no room. [`Error::InvalidArgument`] if `offset` is not the current number of
-    /// entries, because an index leaves no offset out.
+    /// entries, because an index leaves no offset out. [`Error::Io`] if memory runs out.
     pub fn write(&mut self, offset: u32, position: u64) -> Result<()> {
         if self.is_full() {
             return Err(self.full().into());
@@ -361,8 +362,20 @@ impl<F: BackendFile> Index<F> {
         if self.recent.push(position) {
             Ok(())
         } else {
-            Err(self.full())
+            self.grow_and_push(position)
         }
+    }
+
+    #[cold]
+    fn grow_and_push(&self, position: u64) -> Result<(), BoxedError> {
+        self.reserve(1)?;
+        let is_added = self.recent.push(position);
+        is_added.then_some(()).ok_or_else(|| self.full())
+    }
+
+    /// Allocates the memory for `entries` more entries, so that adding them cannot fail halfway.
+    pub(crate) fn reserve(&self, entries: u64) -> Result<(), BoxedError> {
+        Ok(self.recent.reserve(entries)?)
     }
 
     pub(crate) fn full(&self) -> BoxedError {
@@ -412,7 +425,7 @@ impl<F: BackendFile> Index<F> {
         let count = usize::try_from(count).map_or(ENTRIES_AT_A_TIME, |n| n.min(ENTRIES_AT_A_TIME));
         // A lack of memory must not fail the flush, because the records are already synced.
         let (mut small, mut large) = ([[0; ENTRY]; 16], Vec::new());
-        let entries = if count > small.len() && large.try_reserve_exact(count).is_ok() {
+        let entries = if count > small.len() && memory::reserve(&mut large, count).is_ok() {
             large.resize(count, [0; ENTRY]);
             &mut large[..]
         } else {
@@ -597,6 +610,7 @@ impl<F: BackendFile> Index<F> {
 
     /// Adds encoded entries, even if the index is full.
     pub(crate) fn extend(&self, entries: &[u8]) -> Result<(), BoxedError> {
+        self.reserve(entries.len() as u64 / ENTRY_BYTES)?;
         for entry in entries.chunks_exact(ENTRY) {
             self.push(entry.try_into().map(decode_entry).unwrap_or_default().1)?;
         }
@@ -646,6 +660,7 @@ impl<F: BackendFile> Index<F> {
                 })
                 .count()
                 * ENTRY;
+            memory::reserve(entries, following)?;
             entries.extend_from_slice(&chunk[..following]);
             if following < part {
                 break;
@@ -854,6 +869,12 @@ pub(crate) fn bytes_in_memory(entries: u64) -> usize {
 }
 
 #[inline]
-pub(crate) fn push_entry(entries: &mut Vec<u8>, offset: u32, position: u64) {
+pub(crate) fn push_entry(
+    entries: &mut Vec<u8>,
+    offset: u32,
+    position: u64,
+) -> Result<(), BoxedError> {
+    memory::reserve(entries, ENTRY)?;
     entries.extend_from_slice(&encode_entry(offset, position));
+    Ok(())
 }

@@ -109,6 +109,7 @@ mod file_names;
 mod gap;
 mod index;
 mod log;
+mod memory;
 mod offset;
 mod options;
 mod segment;
@@ -144,6 +145,11 @@ pub mod testing {
 pub mod embed {
     #[doc(hidden)]
     pub use crate::log::{CommitBatching, ExternalSync};
+    /// The checks that keep a wasm module from trapping for lack of memory.
+    #[doc(hidden)]
+    pub mod memory {
+        pub use crate::memory::{OutOfMemory, require, require_lasting, reserve};
+    }
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     pub use crate::storage::fs::JournalOwner;
     #[cfg(not(target_family = "wasm"))]

@@ -55,8 +55,9 @@ use crate::{
     error::BoxedError,
     format::{ENTRY_BYTES, FRAME_BYTES_MIN, FrameRow, frame_bytes_max},
     index::Index,
-    storage::Backend,
-    store::{StoreFile, StoreWriter, out_of_memory},
+    memory,
+    storage::{Backend, BackendFile},
+    store::{StoreFile, StoreWriter},
 };
 
 /// Records up to this size are written through mapped memory, unless they must be synced at once. For such small
@@ -224,6 +225,11 @@ impl<B: Backend> Segment<B> {
             && durability != Durability::Synced
             && batch.bytes_max <= MAPPED_RECORD_BYTES_MAX.saturating_mul(records);
         let bytes_max = |record| usize::try_from(frame_bytes_max(record)).unwrap_or(usize::MAX);
+        // A batch gets its memory before the first frame is added, so that it is never refused halfway.
+        let mut whole = Vec::new();
+        if records > 1 {
+            whole = reserve_for(batch, index)?;
+        }
         let mut frames = batch.frames();
         let mut next = frames.next();
         while let Some(mut frame) = next {
@@ -231,8 +237,8 @@ impl<B: Backend> Segment<B> {
             let Some(spare) = writer.spare(store, bytes_max(frame.record), mapped)? else {
                 // Flush before adding the index entry, so that a full disk leaves the segment unchanged.
                 writer.flush(store)?;
+                memory::extend_to(&mut whole, bytes_max(frame.record))?;
                 index.push(start)?;
-                let mut whole = zeros(bytes_max(frame.record), store.name())?;
                 let bytes = frame.encode(&mut whole);
                 writer.write(store, &whole[..bytes])?;
                 next = frames.next();
@@ -298,6 +304,11 @@ impl<B: Backend> Segment<B> {
         }
         self.next = end;
         Ok(first..end)
+    }
+
+    /// Allocates the index's memory for `offsets` more offsets, so that a lack of it can refuse an append unchanged.
+    pub(crate) fn reserve_entries(&self, offsets: u64) -> Result<(), BoxedError> {
+        self.files.index.reserve(offsets)
     }
 
     /// Takes the writer's pending request to map part of the file in advance, as `(position, length in bytes)`.
@@ -486,10 +497,14 @@ impl<B: Backend> Segment<B> {
     }
 }
 
-fn zeros(bytes: usize, name: &str) -> Result<Vec<u8>, BoxedError> {
-    let mut zeros = Vec::new();
-    let reserved = zeros.try_reserve_exact(bytes);
-    reserved.map_err(|_| out_of_memory(name))?;
-    zeros.resize(bytes, 0);
-    Ok(zeros)
+/// Reserves the index entries of a batch. Returns the memory for encoding those of its frames that get no buffer.
+fn reserve_for<F: BackendFile>(batch: &Batch<'_>, index: &Index<F>) -> Result<Vec<u8>, BoxedError> {
+    index.reserve(batch.records())?;
+    let mut whole = Vec::new();
+    let bytes = usize::try_from(batch.frame_bytes_max).unwrap_or(usize::MAX);
+    // A small frame needs it only if there is no memory for a buffer, and natively that is not worth an allocation.
+    if cfg!(target_family = "wasm") || StoreWriter::is_large(bytes) {
+        memory::reserve(&mut whole, bytes)?;
+    }
+    Ok(whole)
 }

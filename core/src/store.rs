@@ -18,15 +18,12 @@ use std::io::ErrorKind;
 
 use bytes::Bytes;
 
-pub(crate) use self::{
-    file::StoreFile,
-    poison::Poison,
-    writer::{StoreWriter, out_of_memory},
-};
+pub(crate) use self::{file::StoreFile, poison::Poison, writer::StoreWriter};
 use crate::{
     Error, Result,
     error::{BoxedError, Damaged},
     format::{LENGTH_BYTES, RECORD_BYTES_LIMIT, frame_bytes},
+    memory,
     storage::BackendFile,
 };
 
@@ -110,8 +107,7 @@ impl<F: BackendFile> Store<F> {
             self.writer.fill(&self.file, bytes);
         } else {
             let mut frame = Vec::new();
-            let reserved = frame.try_reserve_exact(bytes);
-            reserved.map_err(|_| out_of_memory(self.file.name()))?;
+            memory::reserve(&mut frame, bytes)?;
             frame.extend_from_slice(&length);
             frame.extend_from_slice(record);
             self.flush()?;

@@ -12,6 +12,7 @@ use crate::{
         Check, Framed, Layout, Times, checksum_matches, frame_bytes, parse_frame, parse_framed,
         parse_gap, parse_in_order,
     },
+    memory,
 };
 
 /// A record to append: a value and, optionally, a key, headers, a timestamp and a producer. It borrows all of them.
@@ -559,7 +560,7 @@ impl Frames {
     /// # Errors
     ///
     /// [`Error::Conflict`] if a frame does not begin where the one before it ends. [`Error::InvalidArgument`] if one is
-    /// damaged or has no checksum.
+    /// damaged or has no checksum. [`Error::Io`] if memory runs out.
     pub fn checked_from(mut self, mut next: Offset) -> Result<Vec<Frame>, Error> {
         let mut frames = Vec::new();
         while let Some(frame) = self.next_frame() {
@@ -576,6 +577,7 @@ impl Frames {
                 });
             }
             next = offsets.end;
+            memory::reserve(&mut frames, 1)?;
             frames.push(frame);
         }
         Ok(frames)

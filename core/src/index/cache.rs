@@ -5,6 +5,7 @@
 use super::{ENTRY, ENTRY_BYTES, bytes_in_memory, decode_entry};
 use crate::{
     error::BoxedError,
+    memory,
     sync::{
         OnceLock,
         atomic::{AtomicU32, Ordering::Relaxed},
@@ -63,7 +64,8 @@ impl PositionCache {
             }
             let pages = entries.div_ceil(PAGE_RECORDS.into()).min(PAGES_MAX);
             let (pages, mut slots) = (usize::try_from(pages).ok()?, Vec::new());
-            slots.try_reserve_exact(pages).ok()?;
+            let bytes = pages * size_of::<OnceLock<Page>>();
+            memory::reserve_lasting(bytes, &mut || slots.try_reserve_exact(pages)).ok()?;
             slots.resize_with(pages, OnceLock::new);
             let _ = self.slots.set(slots);
         }
@@ -94,7 +96,8 @@ impl Page {
         let stored = bytes[..filled].as_chunks().0;
         let first_position = stored.first().map_or(0, |&entry| decode_entry(entry).1);
         let mut distances = Vec::new();
-        if distances.try_reserve_exact(stored.len()).is_ok() {
+        let mut reserve = || distances.try_reserve_exact(stored.len());
+        if memory::reserve_lasting(stored.len() * size_of::<u32>(), &mut reserve).is_ok() {
             distances.extend(stored.iter().zip(first_entry..).map_while(|(&entry, n)| {
                 let (relative, position) = decode_entry(entry);
                 let distance = u32::try_from(position.checked_sub(first_position)?).ok()?;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::{CHUNK, ENTRY, ENTRY_BYTES, decode_entry, encode_entry};
-use crate::error::BoxedError;
+use crate::{error::BoxedError, memory};
 
 /// The minimum number of entries in a hole. A smaller hole would save almost no disk space.
 const ENTRIES_MIN: u64 = 1024;
@@ -40,6 +40,7 @@ impl Holes {
                         && position == position_before
                         && n >= start + ENTRIES_MIN
                     {
+                        memory::reserve(&mut holes, 1)?;
                         holes.push((start..n, position));
                     }
                     before = is_in_place.then_some((n + 1, position));

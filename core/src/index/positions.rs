@@ -1,10 +1,13 @@
 //! A growing list of numbers. One thread adds to it, and any number of threads read it without a lock.
 
-use crate::sync::{
-    OnceLock,
-    atomic::{
-        AtomicU64,
-        Ordering::{Acquire, Relaxed, Release},
+use crate::{
+    memory::{self, OutOfMemory},
+    sync::{
+        OnceLock,
+        atomic::{
+            AtomicU64,
+            Ordering::{Acquire, Relaxed, Release},
+        },
     },
 };
 
@@ -46,19 +49,33 @@ impl Positions {
         numbers.iter().map(|number| number.load(Relaxed))
     }
 
-    /// Adds a number. Only one thread may do this at a time. Returns `false` if there is no room.
+    /// Makes room for `more` numbers, as far as the list can grow. Only the thread that adds numbers may do this.
+    pub(super) fn reserve(&self, more: u64) -> Result<(), OutOfMemory> {
+        let len = self.len.load(Relaxed);
+        if more == 0 {
+            return Ok(());
+        }
+        let (last, _) = place(len + more.min(FIRST << STRETCHES) - 1);
+        let stretches = self.stretches.iter().enumerate().take(last + 1);
+        for (stretch, slot) in stretches.skip(place(len).0) {
+            if slot.get().is_none() {
+                let count = usize::try_from(FIRST << stretch).map_err(|_| OutOfMemory)?;
+                let (bytes, mut numbers) = (count.saturating_mul(size_of::<u64>()), Vec::new());
+                memory::reserve_lasting(bytes, &mut || numbers.try_reserve_exact(count))?;
+                numbers.resize_with(count, || AtomicU64::new(0));
+                let _ = slot.set(numbers.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a number. Only one thread may do this at a time. Returns `false` if no room is [reserved](Self::reserve).
     #[inline]
     pub(super) fn push(&self, position: u64) -> bool {
         let n = self.len.load(Relaxed);
         let (stretch, at) = place(n);
-        let Some(numbers) = self.stretches.get(stretch) else {
-            return false;
-        };
-        let numbers = numbers.get_or_init(|| {
-            let capacity = FIRST << stretch;
-            (0..capacity).map(|_| AtomicU64::new(0)).collect()
-        });
-        let Some(number) = numbers.get(at) else {
+        let numbers = self.stretches.get(stretch).and_then(OnceLock::get);
+        let Some(number) = numbers.and_then(|numbers| numbers.get(at)) else {
             return false;
         };
         number.store(position, Relaxed);
@@ -83,6 +100,8 @@ mod tests {
     #[test]
     fn every_number_has_its_place() {
         let positions = Positions::default();
+        assert!(!positions.push(0));
+        positions.reserve(100_000).unwrap();
         for n in 0..100_000 {
             assert_eq!(positions.get(n), None);
             assert!(positions.push(n * 3));

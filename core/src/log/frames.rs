@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::shared::truncator::is_wide;
 use crate::{
-    AppendOptions, Backend, Error, Frame, Frames, GapCause, Log, Offset, Result,
+    AppendOptions, Backend, Error, Frame, Frames, GapCause, Log, NewRecord, Offset, Result, memory,
     segment::{Draft, SegmentFiles},
 };
 #[cfg(doc)]
@@ -59,7 +59,10 @@ impl<B: Backend> Log<B> {
             let batch;
             (batch, rest) = rest.split_at(1 + later.iter().take_while(continues).count());
             let (start, end) = (first.offsets().start, batch[batch.len() - 1].offsets().end);
-            self.shared.appender.append_frames(batch, start, end)?;
+            let later = rest.len() as u64;
+            self.shared
+                .appender
+                .append_frames(batch, start..end, later)?;
             if end <= last {
                 // Seal the segment, because recovery would drop an incomplete batch at the end of the active one.
                 let sealed = self.shared.commit.seal_segment_of(start);
@@ -149,6 +152,7 @@ impl<B: Backend> Log<B> {
         options: impl Into<AppendOptions>,
     ) -> Result<Range<Offset>> {
         let drafts = Draft::read_all(drafts)?;
+        memory::require(drafts.len() * size_of::<NewRecord<'_>>())?;
         self.append_batch_with(drafts.iter().map(Draft::record), options)
     }
 

@@ -23,6 +23,13 @@ impl<B: Backend> Log<B> {
         self.shared.reader.summaries()
     }
 
+    /// Returns the length of [`Log::segments`], so that a wasm module can check that it has memory for them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn segment_count(&self) -> usize {
+        self.shared.segments.list().entries().len()
+    }
+
     /// Returns where a record is stored: its segment, and its position in that segment's store.
     ///
     /// # Errors
@@ -95,6 +102,13 @@ impl<B: Backend> Log<B> {
     #[must_use]
     pub fn recovery_report(&self) -> Report {
         self.shared.report.clone()
+    }
+
+    /// Like [`Log::recovery_report`], without a copy, for which a wasm module may have no memory.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn recovery_report_ref(&self) -> &Report {
+        &self.shared.report
     }
 
     /// Returns which guarantees the log's storage cannot give: see [`Limitation`].

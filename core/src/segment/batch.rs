@@ -2,13 +2,14 @@
 
 use std::slice;
 
-use super::{examine::frame_before, zeros};
+use super::examine::frame_before;
 use crate::{
     BackendFile, Clock, Error, Index, NewRecord, Offset, Options,
     error::BoxedError,
     format::{
         FrameRow, FrameToWrite, Framed, LENGTH_BYTES, RECORD_BYTES_LIMIT, Times, frame_bytes_max,
     },
+    memory,
     store::StoreFile,
 };
 
@@ -60,7 +61,7 @@ pub(crate) struct Batch<'a> {
     /// Upper limit for the size of all frames, in bytes.
     pub(crate) bytes_max: u64,
     /// Upper limit for the size of the largest frame, in bytes.
-    frame_bytes_max: u64,
+    pub(super) frame_bytes_max: u64,
 }
 
 impl<'a> Batch<'a> {
@@ -127,7 +128,7 @@ impl<'a> Batch<'a> {
     /// Returns all frames, one after the other.
     pub(crate) fn encode(&self) -> Result<Vec<u8>, BoxedError> {
         let bytes_max = usize::try_from(self.bytes_max).unwrap_or(usize::MAX);
-        let mut frames = zeros(bytes_max, "a batch")?;
+        let mut frames = memory::zeroed(bytes_max)?;
         let filled = self.encode_into(&mut frames);
         frames.truncate(filled);
         Ok(frames)

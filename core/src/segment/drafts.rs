@@ -9,6 +9,7 @@ use crate::{
     Backend, Durability, Error, Frames, Header, NewRecord, Offset, Options, Record, Result,
     error::BoxedError,
     format::{Check, LENGTH_BYTES, RECORD_BYTES_LIMIT, frame_bytes, parse_frame},
+    memory,
 };
 
 /// Buffered drafts up to this size share large, aligned writes, which save the kernel more than the copy costs.
@@ -130,6 +131,7 @@ impl<B: Backend> Segment<B> {
     ) -> Result<Range<Offset>, BoxedError> {
         let Self { files, writer, .. } = self;
         let (store, mut rest) = (&files.store, drafts.frames);
+        files.index.reserve(drafts.records)?;
         // Adds the index entries of the frames that fit into `room`, and returns the size of those frames.
         let index = |frames: &[u8], start: u64, room: usize| {
             let mut bytes = 0;
@@ -174,8 +176,9 @@ pub(crate) struct Draft(Record, Vec<Header>);
 impl Draft {
     /// Reads all drafts in `bytes`. Ignores their checksums, because drafts of earlier versions have none.
     pub(crate) fn read_all(bytes: &[u8]) -> Result<Vec<Self>, BoxedError> {
-        let records = Frames::new(Bytes::copy_from_slice(bytes));
-        let drafts = records.enumerate().map(|(n, record)| {
+        memory::require(bytes.len())?;
+        let mut drafts = Vec::new();
+        for (n, record) in Frames::new(Bytes::copy_from_slice(bytes)).enumerate() {
             let record = record.map_err(|reason| {
                 Error::invalid(format!("record {n} of the batch is invalid: {reason}"))
             })?;
@@ -185,10 +188,15 @@ impl Draft {
                     "record {n} of the batch is invalid: it has only zeros; pass just the drafts' bytes"
                 )));
             }
-            let headers = record.headers().map(Header::from).collect();
-            Ok(Self(record, headers))
-        });
-        let drafts: Vec<Self> = drafts.collect::<Result<_, BoxedError>>()?;
+            let mut headers = Vec::new();
+            for (name, value) in record.headers() {
+                memory::reserve(&mut headers, 1)?;
+                memory::require(name.len() + value.len())?;
+                headers.push(Header::new(name, value));
+            }
+            memory::reserve(&mut drafts, 1)?;
+            drafts.push(Self(record, headers));
+        }
         // `Frames` skips gaps, so detect them by comparing the number of records with the number of frames.
         if drafts.len() as u64 != Drafts::count(bytes) {
             let gap = "the batch contains a gap; remove it: only records can be appended";

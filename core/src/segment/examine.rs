@@ -9,6 +9,7 @@ use crate::{
     error::BoxedError,
     format::{ENTRY_BYTES, Framed, LENGTH_BYTES, frame_bytes, parse_framed},
     index::Index,
+    memory,
     report::{IndexState, SegmentReport},
     storage::{BackendFile, zeros},
     store::StoreFile,
@@ -93,7 +94,7 @@ fn is_prepared_from<F: BackendFile>(
     mut position: u64,
 ) -> Result<bool, BoxedError> {
     let room = store.len().saturating_sub(position);
-    let mut chunk = vec![0; usize::try_from(room).map_or(CHUNK, |room| room.min(CHUNK))];
+    let mut chunk = memory::zeroed(usize::try_from(room).map_or(CHUNK, |room| room.min(CHUNK)))?;
     loop {
         match store.read_at(&mut chunk, position)? {
             0 => return Ok(true),
@@ -241,6 +242,7 @@ pub(super) fn examine<F: BackendFile>(
         Some(index) => index_state(index, skipped, &scanned.entries)?,
         None => IndexState::Missing,
     };
+    memory::require(size_of_val(&*scanned.damage) + size_of_val(&*scanned.gaps.lost_stretches))?;
     let report = SegmentReport {
         base,
         next: scanned.next,

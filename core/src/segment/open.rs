@@ -715,10 +715,11 @@ impl<B: Backend> Segment<B> {
                 Index::of(file, index_name(base), self.options.index_bytes_max)?
             }
         };
-        index.replace(0, &scanned.entries)?;
+        // An error must not count as unchanged, because the file may have been replaced.
+        index.replace(0, &scanned.entries).map_err(Error::from)?;
         store.end_at(end);
         let mut verified = Self::of(base, scanned.next, store, index, &self.options, true);
-        verified.pad_index_to(self.next)?;
+        verified.pad_index_to(self.next).map_err(Error::from)?;
         verified.next = self.next;
         verified.advance_timestamp(self.timestamp_ms_min);
         Ok(verified)

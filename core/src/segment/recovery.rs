@@ -27,6 +27,7 @@ use crate::{
         parse_framed,
     },
     index::{Index, push_entry},
+    memory,
     report::{Damage, Gaps, TornTail},
     storage::BackendFile,
     store::StoreFile,
@@ -278,7 +279,7 @@ impl<F: BackendFile> Scan<'_, F> {
             && let Ok(relative) = u32::try_from(layout.offset.since(self.base))
         {
             batches.record(&layout, scanned);
-            push_entry(&mut scanned.entries, relative, scanned.end);
+            push_entry(&mut scanned.entries, relative, scanned.end)?;
             scanned.next = scanned.next.next();
             scanned.records += 1;
             scanned.end += bytes as u64;
@@ -464,6 +465,7 @@ impl<F: BackendFile> Scan<'_, F> {
         } else {
             reason
         };
+        memory::reserve(&mut scanned.damage, 1)?;
         scanned.damage.push(Damage {
             segment: self.base,
             first,
@@ -519,6 +521,7 @@ impl<F: BackendFile> Scan<'_, F> {
         let position = scanned.end;
         let records = self.misplaced_records(position)?.max(1);
         let length = self.window.length();
+        memory::reserve(&mut scanned.damage, 1)?;
         scanned.damage.push(Damage {
             segment: self.base,
             first: scanned.next,
@@ -541,7 +544,7 @@ impl<F: BackendFile> Scan<'_, F> {
                     self.window.store().name()
                 )));
             };
-            push_entry(&mut scanned.entries, relative, scanned.end);
+            push_entry(&mut scanned.entries, relative, scanned.end)?;
             scanned.next = scanned.next.next();
         }
         Ok(())

@@ -17,6 +17,7 @@ use crate::{
         ENTRY_BYTES, Framed, LENGTH_BYTES, encode_entry, encode_gap, frame_bytes, parse_framed,
     },
     index::hole_in,
+    memory,
     report::Damage,
     steps::{Step, pause},
     storage::{Access, Backend, BackendFile, unreadable::read_around},
@@ -170,7 +171,7 @@ pub(super) fn copy_store<B: Backend>(
         .len()
         .map_err(|e| Error::io("inspect", &store, e).unchanged())?;
     let length = usize::try_from(length).unwrap_or(usize::MAX);
-    let mut chunk = vec![0; CHUNK_BYTES.min(length)];
+    let mut chunk = memory::zeroed(CHUNK_BYTES.min(length))?;
     let mut out = SequentialWriter::new(backend, &copy).map_err(BoxedError::unchanged)?;
     let mut write = || {
         loop {
@@ -474,6 +475,7 @@ impl<G: BackendFile> SequentialWriter<G> {
         if bytes.len() > CHUNK_BYTES {
             return self.write(bytes);
         }
+        memory::reserve(&mut self.waiting, bytes.len())?;
         self.waiting.extend_from_slice(bytes);
         Ok(())
     }

@@ -13,8 +13,9 @@ use crate::{
         parse_framed, parse_gap,
     },
     index::Index,
+    memory,
     storage::{BackendFile, prefetch},
-    store::{StoreFile, out_of_memory},
+    store::StoreFile,
     sync::{
         OnceLock,
         atomic::{
@@ -163,17 +164,19 @@ impl<F: BackendFile> SegmentFiles<F> {
         bytes_max: usize,
         buffer: &mut Vec<u8>,
     ) -> Result<usize, BoxedError> {
-        let bytes = self.chunk_into(from, bytes_max, buffer)?;
+        let bytes = match self.chunk_into(from, bytes_max, buffer) {
+            // There may still be memory for one record.
+            Err(e) if e.is_out_of_memory() => 0,
+            read => read?,
+        };
         let whole = self.whole_frames(&buffer[..bytes], from);
         if whole > 0 {
             return Ok(whole);
         }
         let frame = self.read(from)?.into_frame();
         buffer.clear();
-        buffer
-            .try_reserve_exact(frame.len())
-            .map_err(|_| out_of_memory(self.store.name()))?;
-        buffer.extend_from_slice(&frame);
+        memory::extend_to(buffer, frame.len())?;
+        buffer.copy_from_slice(&frame);
         Ok(frame.len())
     }
 

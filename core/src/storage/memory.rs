@@ -227,9 +227,8 @@ impl BackendFile for MemoryFile {
 
 /// Extends the file with zeros. Returns an error if memory runs out.
 fn grow(bytes: &mut Vec<u8>, length: usize) -> io::Result<()> {
-    bytes
-        .try_reserve(length - bytes.len())
-        .map_err(|_| io::ErrorKind::OutOfMemory)?;
+    let more = length - bytes.len();
+    crate::memory::reserve(bytes, more)?;
     bytes.resize(length, 0);
     Ok(())
 }

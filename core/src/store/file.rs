@@ -8,6 +8,7 @@ use crate::{
     Error, Tail, Views,
     error::BoxedError,
     format::{LENGTH_BYTES, frame_bytes},
+    memory,
     storage::{
         BackendFile, PendingComparison,
         unreadable::{BLOCK_BYTES, read_around},
@@ -264,8 +265,7 @@ impl<F: BackendFile> StoreFile<F> {
             Some(found) if found.len() == bytes => return Ok(found),
             _ => {}
         }
-        let mut buffer = zeroed(bytes)
-            .ok_or_else(|| self.failed("allocate memory for", io::ErrorKind::OutOfMemory.into()))?;
+        let mut buffer = memory::zeroed(bytes)?;
         if self.read_at(&mut buffer, position)? < bytes {
             return Err(self.failed("read", io::ErrorKind::UnexpectedEof.into()));
         }
@@ -283,7 +283,7 @@ impl<F: BackendFile> StoreFile<F> {
         let Ok(wanted @ LENGTH_BYTES..=GUESSED_BYTES_MAX) = usize::try_from(bytes) else {
             return Ok(None);
         };
-        let Some(mut frame) = zeroed(wanted) else {
+        let Ok(mut frame) = memory::zeroed(wanted) else {
             return Ok(None);
         };
         let read = self.read_file(&mut frame, position)?;
@@ -300,12 +300,7 @@ impl<F: BackendFile> StoreFile<F> {
     ) -> Result<usize, BoxedError> {
         let room = self.len().saturating_sub(position);
         let bytes = usize::try_from(room).unwrap_or(usize::MAX).min(bytes_max);
-        if let Some(more @ 1..) = bytes.checked_sub(buffer.len()) {
-            buffer
-                .try_reserve_exact(more)
-                .map_err(|_| super::out_of_memory(&self.name))?;
-            buffer.resize(bytes, 0);
-        }
+        memory::extend_to(buffer, bytes)?;
         self.read_at(&mut buffer[..bytes], position)
     }
 
@@ -411,7 +406,7 @@ impl<F: BackendFile> StoreFile<F> {
     /// the disk lacks, and later syncs succeed without writing them.
     pub(crate) fn write_again(&self, from: u64) -> Result<(), BoxedError> {
         let file = self.file().map_err(|e| self.failed("write", e))?;
-        let mut chunk = vec![0; PREPARED_AT_A_TIME];
+        let mut chunk = memory::zeroed(PREPARED_AT_A_TIME)?;
         let mut position = from - from % BLOCK_BYTES;
         let mut after_zeros = false;
         loop {
@@ -517,7 +512,10 @@ impl<F: BackendFile> StoreFile<F> {
             Err(e) => return Ok(Some(e)),
         };
         let file = own.as_ref().unwrap_or(shared);
-        let zeros = vec![0; PREPARED_AT_A_TIME];
+        let zeros = match memory::zeroed(PREPARED_AT_A_TIME) {
+            Ok(zeros) => zeros,
+            Err(e) => return Ok(Some(e.into())),
+        };
         let mut written = false;
         let mut short = None;
         while go_on() {
@@ -658,16 +656,6 @@ impl<F: BackendFile> StoreFile<F> {
         self.tail.store(tail.map(Into::into));
         self.tail_start.store(start, Release);
     }
-}
-
-/// Returns a buffer of zeros, or `None` if memory is short. It has no spare capacity, so it becomes [`Bytes`] without
-/// another allocation.
-#[inline]
-fn zeroed(bytes: usize) -> Option<Vec<u8>> {
-    let mut buffer = Vec::new();
-    buffer.try_reserve_exact(bytes).ok()?;
-    buffer.resize(bytes, 0);
-    Some(buffer)
 }
 
 #[cfg(test)]

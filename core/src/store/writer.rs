@@ -79,8 +79,8 @@ impl StoreWriter {
     }
 
     /// Returns at least `bytes` bytes of memory for a frame. The caller puts the frame there and then calls
-    /// [`fill`](Self::fill). Returns `None` if the frame is [large](Self::is_large) and should be passed to
-    /// [`write`](Self::write) instead.
+    /// [`fill`](Self::fill). Returns `None` if the frame is [large](Self::is_large), or if there is no memory for a
+    /// buffer. The frame should then be passed to [`write`](Self::write) instead.
     ///
     /// With `mapped`, the memory is a mapping of the file if possible. The frame then needs no flush.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
@@ -98,6 +98,9 @@ impl StoreWriter {
             if self.room() < bytes {
                 self.switch_buffer(store, false)?;
             }
+            if self.room() < bytes {
+                return Ok(None);
+            }
         }
         Ok(self.tail.as_mut().map(Tail::spare))
     }
@@ -114,7 +117,7 @@ impl StoreWriter {
         self.tail.as_ref().map_or(0, room)
     }
 
-    /// Flushes the frames and switches to a new buffer or mapping.
+    /// Flushes the frames and switches to a new buffer or mapping, if there is memory for one.
     #[cold]
     fn switch_buffer<F: BackendFile>(
         &mut self,
@@ -147,8 +150,9 @@ impl StoreWriter {
         } else {
             BUFFER_BYTES_MAX
         };
-        let tail = self.buffer(store, capacity)?;
-        self.use_tail(store, tail, false);
+        if let Some(tail) = self.buffer(capacity) {
+            self.use_tail(store, tail, false);
+        }
         Ok(())
     }
 
@@ -166,7 +170,9 @@ impl StoreWriter {
         if self.mapped || self.has_space() || boundary <= self.written {
             return Ok(());
         }
-        let mut next = self.buffer(store, BUFFER_BYTES_MAX + OVERLAP_BYTES)?;
+        let Some(mut next) = self.buffer(BUFFER_BYTES_MAX + OVERLAP_BYTES) else {
+            return Ok(());
+        };
         // Move whole frames, because readers need each frame entirely in the file or entirely in the buffer.
         let mut rest = self.buffered_from(self.tail_start);
         while let Some(bytes) = frame_bytes(rest, rest.len() as u64)
@@ -187,19 +193,15 @@ impl StoreWriter {
         self.claimed >= self.end + BUFFER_BYTES as u64
     }
 
-    /// Returns an empty buffer.
-    fn buffer<F: BackendFile>(
-        &mut self,
-        store: &StoreFile<F>,
-        capacity: usize,
-    ) -> Result<Tail, BoxedError> {
+    /// Returns an empty buffer, or `None` if there is no memory for it.
+    fn buffer(&mut self, capacity: usize) -> Option<Tail> {
         match self.spare.take() {
-            Some(spare) if spare.capacity() == capacity => Ok(spare),
+            Some(spare) if spare.capacity() == capacity => Some(spare),
             _ => {
                 if self.tail.is_some() {
                     self.map_request = Some((0, 0));
                 }
-                Tail::heap(capacity).map_err(|e| store.failed("allocate memory for", e))
+                Tail::heap(capacity).ok()
             }
         }
     }
@@ -418,14 +420,6 @@ impl StoreWriter {
             self.claimed = store.claim(end);
         }
     }
-}
-
-pub(crate) fn out_of_memory(name: &str) -> BoxedError {
-    Error::io(
-        "allocate memory for",
-        name,
-        std::io::ErrorKind::OutOfMemory.into(),
-    )
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ mod released_paths {
 }
 
 /// The top-level modules, lowest first. Each may import only from those before it.
-const LAYERS: &str = "offset gap error file_names report steps sync storage format options index store segment log lib";
+const LAYERS: &str = "offset gap error memory file_names report steps sync storage format options index store segment log lib";
 
 #[test]
 fn imports_point_down() {

@@ -13,6 +13,7 @@ use crate::{
     Backend, Error, GapCause, Log, Offset, Options, Record, Result, Sequencer,
     error::BoxedError,
     log::shared::{segments::SegmentEntry, subscribers::Truncation},
+    memory::{self, OutOfMemory},
     steps::{Step, finish, pause},
 };
 
@@ -267,6 +268,8 @@ impl<B: Backend> Log<B> {
             // A segment that has just become full may not be sealed yet.
             entry.next.is_some() && !shared.segments.unsealed().contains(entry.base)
         });
+        // The list of marks grows by doubling.
+        memory::require(list.entries().len() * 3 * size_of::<Marked<B>>())?;
         let mut marks = Marks::of(sealed);
         self.mark_obsolete(compaction, end, &kept, &mut marks)
             .await?;
@@ -293,13 +296,16 @@ impl<B: Backend> Log<B> {
                 let bytes = record.as_ref().map_or(0, |it| it.frame().len());
                 match record {
                     Ok(record) => {
+                        memory::reserve_in_map(&mut keys.latest, 1)?;
+                        memory::require(record.key().map_or(0, <[u8]>::len))?;
                         let obsolete = keys.take(&record, &mut parts);
                         if let Some(obsolete) = obsolete.filter(|&offset| !kept.has(offset)) {
-                            marks.obsolete(obsolete);
+                            marks.obsolete(obsolete)?;
                         }
                     }
                     Err(Error::Corrupt { segment, .. }) => {
                         if let Err(at) = marks.damaged.binary_search(&segment) {
+                            memory::reserve(&mut marks.damaged, 1)?;
                             marks.damaged.insert(at, segment);
                         }
                     }
@@ -312,7 +318,7 @@ impl<B: Backend> Log<B> {
             for latest in keys.latest.into_values() {
                 let should_remove = latest.is_tombstone_to_go(compaction.tombstones_kept, now_ms);
                 if should_remove && !kept.has(latest.offset) {
-                    marks.tombstone(latest.offset);
+                    marks.tombstone(latest.offset)?;
                 }
                 if step.is_full_after(0) {
                     pause().await;
@@ -328,6 +334,10 @@ impl<B: Backend> Log<B> {
         truncations: &Truncation,
     ) -> Result<Compacted, BoxedError> {
         let mut compacted = Compacted::default();
+        let count = marks.segments.len();
+        memory::reserve(&mut compacted.segments, count)?;
+        memory::reserve(&mut compacted.left_alone, count + marks.damaged.len())?;
+        memory::require(count * size_of::<Offset>())?;
         let segments = marks.segments.iter();
         let bases: Vec<Offset> = segments.map(|segment| segment.entry.base).collect();
         for segment in marks.segments {
@@ -379,10 +389,12 @@ impl<B: Backend> Log<B> {
                     Err(e) if matches!(*e, Error::Closed | Error::Poisoned { .. }) => {
                         return Err(e);
                     }
-                    Err(e) if e.is_would_block() => return Err(e),
+                    Err(e) if e.is_would_block() || e.is_out_of_memory() => return Err(e),
                     Err(e) => {
                         self.shared.status.check_poisoned()?;
-                        LeftAloneReason::Failed(e.to_string())
+                        let reason = e.to_string();
+                        memory::require(reason.len())?;
+                        LeftAloneReason::Failed(reason)
                     }
                 }
             };
@@ -550,16 +562,20 @@ impl<B: Backend> Marks<B> {
         }
     }
 
-    fn obsolete(&mut self, offset: Offset) {
+    fn obsolete(&mut self, offset: Offset) -> Result<(), OutOfMemory> {
         if let Some(segment) = self.segment_of(offset) {
+            segment.obsolete.reserve()?;
             segment.obsolete.set(offset.since(segment.entry.base));
         }
+        Ok(())
     }
 
-    fn tombstone(&mut self, offset: Offset) {
+    fn tombstone(&mut self, offset: Offset) -> Result<(), OutOfMemory> {
         if let Some(segment) = self.segment_of(offset) {
+            segment.tombstones.reserve()?;
             segment.tombstones.set(offset.since(segment.entry.base));
         }
+        Ok(())
     }
 
     fn segment_of(&mut self, offset: Offset) -> Option<&mut Marked<B>> {
@@ -580,6 +596,12 @@ struct Bits(HashMap<u64, Box<[u64; PAGE_WORDS]>>);
 const PAGE_WORDS: usize = 8;
 
 impl Bits {
+    /// Makes sure that there is memory for setting one more bit.
+    fn reserve(&mut self) -> Result<(), OutOfMemory> {
+        memory::reserve_in_map(&mut self.0, 1)?;
+        memory::require(size_of::<[u64; PAGE_WORDS]>())
+    }
+
     fn set(&mut self, n: u64) {
         let (page, word, bit) = place(n);
         self.0.entry(page).or_default()[word] |= bit;

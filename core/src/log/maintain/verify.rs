@@ -9,6 +9,7 @@ use crate::{
         retries::Retries,
         segments::{SegmentEntry, SegmentList},
     },
+    memory,
     segment::{Place, Segment},
     steps::{finish, pause},
 };
@@ -74,6 +75,7 @@ impl<B: Backend> Log<B> {
                 // A truncation can make a checked segment the last one again.
                 let kept = report.segments.partition_point(|it| it.base < found.base);
                 report.segments.truncate(kept);
+                memory::reserve(&mut report.segments, 1)?;
                 seen(&found);
                 report.segments.push(found);
             }
@@ -144,6 +146,7 @@ impl<B: Backend> Log<B> {
                 |entry: &&Arc<SegmentEntry<B>>| entry.next.is_some_and(|next| next <= from);
             let done = list.entries().iter().take_while(is_done).count();
             let entries = &list.entries()[done..];
+            memory::require(entries.len() * size_of::<SegmentLocator>())?;
             let segments: Vec<SegmentLocator> =
                 entries.iter().map(|entry| locator_of(entry)).collect();
             let then = (checker.check)(self, checker.threads_max, &segments, &mut |at, found| {
@@ -156,6 +159,7 @@ impl<B: Backend> Log<B> {
                     report.segments.retain(|other| other.base < entry.base);
                 }
                 let found = found?;
+                memory::reserve(&mut report.segments, 1)?;
                 seen(&found);
                 report.segments.push(found);
                 from = entry.next.unwrap_or(from);

@@ -8,7 +8,11 @@ use std::{
 };
 
 pub use self::sequencer::{LastBatches, Sequencer};
-use crate::{Error, Offset, Producer, ProducerLast, Record, Result, error::BoxedError};
+use crate::{
+    Error, Offset, Producer, ProducerLast, Record, Result,
+    error::BoxedError,
+    memory::{self, OutOfMemory},
+};
 
 /// The maximum number of producers to remember. The least recently active one is evicted first.
 const PRODUCERS_MAX: usize = 1024;
@@ -198,11 +202,29 @@ impl ProducerTable {
         Some(self.appended.get(&id)?.back()?.last())
     }
 
+    /// Allocates the memory for noting `batches` more batches.
+    pub(crate) fn reserve(&mut self, batches: usize) -> Result<(), OutOfMemory> {
+        let Self { appended, by_end } = self;
+        if (appended.capacity() - appended.len()).min(by_end.capacity() - by_end.len()) < batches {
+            let mut reserve = || {
+                appended
+                    .try_reserve(batches)
+                    .and(by_end.try_reserve(batches))
+            };
+            memory::reserve_lasting(usize::MAX, &mut reserve)?;
+        }
+        // A producer's own list of batches may grow too.
+        memory::require_lasting(BATCHES_MAX * size_of::<Appended>())
+    }
+
     /// Returns the offsets of each producer's last batch, lowest first.
     pub(crate) fn last_batches(&self) -> Vec<Range<Offset>> {
         let ends = self.by_end.iter();
         let last = ends.filter_map(|&(end, id)| Some(last_to(&self.appended, id, end)?.first..end));
-        last.collect()
+        // At most 16 KiB, which needs no check if it is allocated at once.
+        let mut batches = Vec::with_capacity(self.appended.len());
+        batches.extend(last);
+        batches
     }
 
     /// Remembers the log's newest batch, which starts at offset `first`.
@@ -262,6 +284,11 @@ pub(crate) struct TableBuilder {
 }
 
 impl TableBuilder {
+    /// Allocates the memory for noting one more record, which can end two batches.
+    pub(crate) fn reserve(&mut self) -> Result<(), OutOfMemory> {
+        self.producers.reserve(2)
+    }
+
     pub(crate) fn finish(mut self) -> ProducerTable {
         self.end_batch();
         self.producers

@@ -121,6 +121,9 @@ impl<B: Backend> Producers<B> {
                                 found.end_batch();
                                 at = record.offset();
                             }
+                            if record.producer().is_some() {
+                                found.reserve()?;
+                            }
                             found.note(record);
                         }
                         at = at.next();

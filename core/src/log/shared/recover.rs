@@ -10,6 +10,7 @@ use crate::{
     Access, Backend, BackendFile, Error, Offset, Options, Report, Result,
     error::BoxedError,
     file_names::{cut_name, index_base, is_garbage, replacement_target, rewritten_to, store_base},
+    memory,
     segment::{
         CompareAhead, Opened, Place, Segment, remove_files, settle_replacement, sync_directory,
     },
@@ -38,6 +39,9 @@ pub(crate) struct Listing {
 impl Listing {
     pub(crate) fn now<B: Backend>(backend: &B) -> Result<Self, BoxedError> {
         let mut names = list_log(backend)?;
+        memory::reserve(&mut names, 1)?;
+        // For the bases, whose list grows by doubling.
+        memory::require(names.len() * 2 * size_of::<Offset>())?;
         // A writer replaces one file at a time.
         if let Some(replaced) = names.iter().find_map(|name| replacement_target(name))
             && !names.iter().any(|name| name == replaced)
@@ -178,7 +182,10 @@ fn open_listed<B: Backend>(
     let names = &listed.names;
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     let is_shipped = names.iter().any(|name| name == super::outbox::OUTBOX_FILE);
-    let mut sealed = listed.bases.clone();
+    // Leave room for the segments that recovery adds.
+    let mut sealed = Vec::new();
+    memory::reserve(&mut sealed, listed.bases.len() + 1)?;
+    sealed.extend_from_slice(&listed.bases);
     let Some(last) = sealed.pop() else {
         let first = options.initial_offset;
         let active = Segment::create(backend, first, options)?;

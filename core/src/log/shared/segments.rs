@@ -14,6 +14,7 @@ use super::{directory::Directory, status::Status, subscribers::Postponed};
 use crate::{
     Backend, Damaged, Error, Offset, Record, Result,
     error::BoxedError,
+    memory,
     segment::{Place, Segment, SegmentFiles},
     sync::{
         Mutex, MutexGuard,
@@ -190,6 +191,7 @@ impl<B: Backend> Segments<B> {
         // most that index, which can be rebuilt.
         let correct = |backend: &B| open_as(backend, true).map_err(BoxedError::unchanged);
         let open_files = || {
+            memory::require(list::OPEN_SEGMENT_BYTES)?;
             let corrected =
                 (self.status.may_write()).then(|| self.directory.write_retryable(correct));
             match corrected {

@@ -18,6 +18,8 @@ use crate::{
     Backend, Durability, Error, Gap, Offset, Options, Result,
     error::BoxedError,
     format::GAP_FRAME_BYTES_MAX,
+    index::bytes_in_memory,
+    memory,
     segment::{
         CutCopy, Segment, create_gap_segment, remove_files, remove_index, remove_store,
         require_unheld, sync_directory,
@@ -28,6 +30,9 @@ use crate::{
 /// The maximum number of offsets in a gap that shares a segment with records. Each offset takes an index entry, so a
 /// larger gap gets a segment of its own.
 const OFFSETS_AMONG_RECORDS_MAX: u64 = 4096;
+
+/// The memory for the buffers with which a cut reads small records.
+const CUT_BUFFER_BYTES: usize = 128 << 10;
 
 /// Proof that the calling thread holds the lock of the [`Truncator`].
 pub(crate) type RemovalGuard<'a> = (MutexGuard<'a, ()>, Postponed);
@@ -118,6 +123,7 @@ impl<B: Backend> Truncator<B> {
         };
         self.commit.lead().seal_all()?;
         let _writer = self.writer.lock()?;
+        list.require_memory_to_copy()?;
         let (directory, options) = (&self.directory, self.directory.options());
         let create =
             |backend: &B| directory.create_files(|| Segment::create(backend, first, options));
@@ -154,6 +160,7 @@ impl<B: Backend> Truncator<B> {
         let writer = self.writer.lock()?;
         let list = self.segments.list_owned();
         let count = count_in(&list);
+        list.require_memory_to_copy()?;
         self.segments.set_list(list.without_first(count));
         drop(writer);
         self.segments.close_first(&list, count);
@@ -189,6 +196,16 @@ impl<B: Backend> Truncator<B> {
             Some(_) => Some(self.segments.open(last)?.next_offset()),
             None => None,
         };
+        // A lack of memory during the cut would poison the log. The cut scans the new last segment, whose entries take
+        // up to three times their size while their list grows, and makes a new list of segments.
+        let end = ends_at.unwrap_or(writer.active().next_offset());
+        let scanned_bytes = bytes_in_memory(if kept < end {
+            3 * end.since(last.base)
+        } else {
+            0
+        });
+        let list_bytes = list.entries().len() * SegmentList::<B>::SEGMENT_BYTES;
+        memory::require(scanned_bytes.saturating_add(list_bytes + CUT_BUFFER_BYTES))?;
         let backend = self.directory.begin_write()?;
         let copy = self.copy_for_cut(&backend, &mut writer, &list, kept)?;
         require_unheld(&*backend, &list.bases()[untouched..])?;

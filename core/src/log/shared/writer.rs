@@ -157,6 +157,7 @@ impl<B: Backend> Writer<B> {
         if self.segments.unsealed().count() >= UNSEALED_MAX {
             return Ok(false);
         }
+        self.segments.list().require_memory_to_copy()?;
         self.status.owner().claim();
         let base = gap.map_or(writer.active.next_offset(), |gap| gap.next());
         let (next, list) = self.directory.write_retryable(|backend| {

@@ -2,12 +2,13 @@
 
 use super::{Scan, Scanned};
 use crate::{
-    Gap, Offset,
+    Gap, GapCause, Offset,
     error::BoxedError,
     format::{
         CHECKSUM, CHECKSUM_BYTES, GAP_FRAME_BYTES_MAX, GAP_FRAME_BYTES_MIN, LENGTH_BYTES,
         frame_bytes, parse_gap,
     },
+    memory,
     storage::BackendFile,
     store::StoreFile,
 };
@@ -60,12 +61,16 @@ impl<F: BackendFile> Scan<'_, F> {
         bytes: u64,
     ) -> Result<(), BoxedError> {
         self.push(scanned, gap.next().since(scanned.next))?;
+        if gap.cause == GapCause::Lost {
+            memory::reserve(&mut scanned.gaps.lost_stretches, 1)?;
+        }
         scanned.gaps.add(gap);
         scanned.end += bytes;
         if gap.first < self.base {
             scanned.led_to = scanned.end;
         }
         if self.limit == Offset(u64::MAX) {
+            memory::reserve(&mut scanned.gaps_met, 1)?;
             scanned.gaps_met.push((scanned.end, gap));
         }
         Ok(())

@@ -6,6 +6,7 @@ use crate::{
     error::{BoxedError, Damaged},
     format::{ENTRY_BYTES, LENGTH_BYTES, RECORD_BYTES_LIMIT},
     index::{Index, bytes_in_memory},
+    memory,
     report::Damage,
     storage::BackendFile,
 };
@@ -27,6 +28,7 @@ impl<F: BackendFile> Scan<'_, F> {
             }
         };
         if first < next {
+            memory::reserve(&mut scanned.damage, 1)?;
             scanned.damage.push(Damage {
                 segment: self.base,
                 first,

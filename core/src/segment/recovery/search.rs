@@ -14,6 +14,7 @@ use crate::{
         checksum_matches, claimed_bytes, fields_bytes, frame_bytes, is_field_tag, parse_framed,
     },
     index::Index,
+    memory,
     storage::{BackendFile, zeros},
 };
 
@@ -203,7 +204,7 @@ impl<F: BackendFile> Scan<'_, F> {
             return Ok(None);
         };
         let store = self.window.store();
-        let mut frame = crate::segment::zeros(bytes, store.name())?;
+        let mut frame = memory::zeroed(bytes)?;
         frame[..LENGTH_BYTES].copy_from_slice(&(end - start).to_be_bytes());
         store.read_at(&mut frame[LENGTH_BYTES..], start)?;
         Ok(checksum_matches(&frame).then_some(end))

@@ -8,6 +8,7 @@ use crate::{
     Error,
     error::BoxedError,
     format::LENGTH_BYTES,
+    memory,
     storage::{BackendFile, zeros},
     store::StoreFile,
 };
@@ -103,7 +104,7 @@ impl<'a, F: BackendFile> Window<'a, F> {
 /// Returns the position where the store's trailing zeros begin.
 pub(crate) fn zeros_from<F: BackendFile>(store: &StoreFile<F>) -> Result<u64, BoxedError> {
     let mut end = store.len();
-    let mut chunk = vec![0; WINDOW_BYTES.min(usize::try_from(end).unwrap_or(WINDOW_BYTES))];
+    let mut chunk = memory::zeroed(WINDOW_BYTES.min(usize::try_from(end).unwrap_or(WINDOW_BYTES)))?;
     while end > 0 {
         let start = end.saturating_sub(chunk.len() as u64);
         let part = &mut chunk[..usize::try_from(end - start).unwrap_or(WINDOW_BYTES)];

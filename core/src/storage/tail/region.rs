@@ -4,9 +4,12 @@ use std::{io, mem::ManuallyDrop, ptr, slice};
 
 use bytes::Bytes;
 
-use crate::sync::atomic::{
-    AtomicUsize,
-    Ordering::{Acquire, Release},
+use crate::{
+    memory,
+    sync::atomic::{
+        AtomicUsize,
+        Ordering::{Acquire, Release},
+    },
 };
 
 /// A block of initialised memory. Shared references cover only bytes that are final, and a [`Tail`](super::Tail)
@@ -41,8 +44,7 @@ impl Region {
     /// Allocates at least `capacity` zeros, of which none is frozen.
     pub(super) fn heap(capacity: usize) -> io::Result<Self> {
         let mut bytes = Vec::new();
-        let reserved = bytes.try_reserve_exact(capacity);
-        reserved.map_err(|_| io::ErrorKind::OutOfMemory)?;
+        memory::reserve_lasting(capacity, &mut || bytes.try_reserve_exact(capacity))?;
         bytes.resize(bytes.capacity(), 0_u8);
         let mut bytes = ManuallyDrop::new(bytes);
         Ok(Self {

@@ -59,13 +59,16 @@ impl<B: Backend> Appender<B> {
         let batch = ProducerBatch::of(records.iter().map(|record| record.producer))?;
         let durability = self.durability(options);
         loop {
-            let writer = match self.admit(batch.as_ref(), options, durability)? {
+            let mut writer = match self.admit(batch.as_ref(), options, durability)? {
                 Admitted::New(writer) => writer,
                 Admitted::Duplicate(offsets) => {
                     let segment = None;
                     return Ok(PendingAppend { offsets, segment });
                 }
             };
+            if let (Some(_), Some(producers)) = (&batch, writer.producers()) {
+                producers.reserve(1)?;
+            }
             let appended = self.try_append(writer, records, durability)?;
             if let Some((mut writer, offsets, bytes)) = appended {
                 if let (Some(batch), Some(producers)) = (&batch, writer.producers()) {

@@ -1,5 +1,7 @@
 //! Appends frames that are already encoded: drafts, another log's frames, and the gaps of skipped offsets.
 
+use std::ops::Range;
+
 use super::{Appender, conditional::PendingAppend};
 use crate::{
     AppendOptions, Backend, Durability, Error, Frame, Gap, GapCause, Offset, Result,
@@ -44,8 +46,15 @@ impl<B: Backend> Appender<B> {
         }
     }
 
-    /// Appends frames, which cover the offsets `start..end`, to one segment. Does not sync them.
-    pub(crate) fn append_frames(&self, frames: &[Frame], start: Offset, end: Offset) -> Result<()> {
+    /// Appends frames, which cover these offsets, to one segment. Does not sync them. Also reserves the memory for
+    /// `later` more frames, so that a lack of it refuses the first batch of a call, not a later one.
+    pub(crate) fn append_frames(
+        &self,
+        frames: &[Frame],
+        offsets: Range<Offset>,
+        later: u64,
+    ) -> Result<()> {
+        let Range { start, end } = offsets;
         let bytes = frames.iter().map(|frame| frame.bytes().len() as u64).sum();
         let _wakes = Postponed::begin();
         let mut writer = loop {
@@ -62,6 +71,7 @@ impl<B: Backend> Appender<B> {
                 next_offset,
             });
         }
+        writer.active().reserve_entries(end.since(start) + later)?;
         writer.forget_producers();
         let active = writer.active();
         self.directory.write(|_| {
@@ -102,6 +112,7 @@ impl<B: Backend> Appender<B> {
     /// Appends a gap frame to the active segment, in the same way as a record.
     fn append_gap(&self, mut writer: WriterGuard<'_, B>, gap: Gap) -> Result<(), BoxedError> {
         let durability = self.directory.options().durability;
+        writer.active().reserve_entries(gap.offsets())?;
         let mapped = writer.may_map();
         let before = writer.active().store_bytes();
         let append = |_: &B| {
@@ -122,6 +133,7 @@ impl<B: Backend> Appender<B> {
         let Some(gap) = gap.filter(|&gap| is_wide(gap, self.directory.options())) else {
             return Ok(false);
         };
+        self.segments.list().require_memory_to_copy()?;
         // The gap's segment is created with a non-empty index, which recovery takes as proof that all earlier segments
         // were sealed.
         leader.seal_with_active(&mut writer)?;

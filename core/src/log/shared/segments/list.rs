@@ -7,6 +7,7 @@ use crate::{
     error::BoxedError,
     file_names::store_name,
     log::shared::arrivals::RetentionCache,
+    memory,
     segment::SegmentFiles,
     sync::{
         Mutex, MutexGuard,
@@ -18,6 +19,9 @@ use crate::{
         lock,
     },
 };
+
+/// An estimate of the memory that an open segment takes before it is used.
+pub(super) const OPEN_SEGMENT_BYTES: usize = 2 << 10;
 
 /// The segments of a log at one moment, lowest offset first. When a segment is added or removed, a new list replaces
 /// this one.
@@ -31,11 +35,15 @@ pub(crate) struct SegmentList<B: Backend> {
 }
 
 impl<B: Backend> SegmentList<B> {
+    /// An estimate of the memory that a list takes for each segment.
+    pub(crate) const SEGMENT_BYTES: usize = size_of::<SegmentEntry<B>>() + 48;
+
     /// Creates a list of sealed segments with these base offsets, followed by an active segment.
     pub(crate) fn new(
         sealed: &[Offset],
         active: &Arc<SegmentFiles<B::File>>,
     ) -> Result<Self, BoxedError> {
+        memory::require(sealed.len() * Self::SEGMENT_BYTES)?;
         let ends = sealed.iter().copied().skip(1).chain([active.base()]);
         let entries =
             (sealed.iter().zip(ends)).map(|(&base, next)| SegmentEntry::sealed(base, next));
@@ -98,6 +106,13 @@ impl<B: Backend> SegmentList<B> {
     /// Returns the base offsets of all segments except the active one.
     pub(crate) fn sealed_bases(&self) -> &[Offset] {
         &self.bases[..self.bases.len() - 1]
+    }
+
+    /// Checks that there is memory for a new segment, and for a list that shares the entries of this one.
+    pub(crate) fn require_memory_to_copy(&self) -> Result<(), BoxedError> {
+        Ok(memory::require(
+            self.entries.len() * 32 + OPEN_SEGMENT_BYTES,
+        )?)
     }
 
     pub(crate) fn entries(&self) -> &[Arc<SegmentEntry<B>>] {

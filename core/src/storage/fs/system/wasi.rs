@@ -13,6 +13,7 @@ use rustix::io::Errno;
 use crate::{
     Access, Limitation,
     file_names::{index_base, index_name, store_base, store_name},
+    memory,
 };
 
 /// The directories that this instance has open for writing.
@@ -170,6 +171,8 @@ fn open_and_sync(directory: &Path) -> io::Result<Option<File>> {
 /// Lists a directory's files, and fails if the host demonstrably leaves some out. Recovery would take them for lost.
 pub(crate) fn list(directory: &Path) -> io::Result<Vec<String>> {
     let names = list_once(directory)?;
+    // For the sets of `unlisted_partner`.
+    memory::require(names.len() * 32)?;
     let Some(unlisted) = unlisted_partner(directory, &names) else {
         return Ok(names);
     };
@@ -216,7 +219,7 @@ fn list_once(directory: &Path) -> io::Result<Vec<String>> {
     const LINK: u8 = 7;
 
     let opened = open(directory, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())?;
-    let (mut names, mut buffer, mut cookie) = (Vec::new(), vec![0; 16 << 10], 0);
+    let (mut names, mut buffer, mut cookie) = (Vec::new(), memory::zeroed(16 << 10)?, 0);
     let mut seen = BTreeSet::new();
     loop {
         let (fd, seen_before, mut used) = (opened.as_raw_fd(), seen.len(), 0);
@@ -238,6 +241,9 @@ fn list_once(directory: &Path) -> io::Result<Vec<String>> {
                     .is_ok_and(|it| it.is_file() || it.is_symlink()),
                 kind => kind == FILE || kind == LINK,
             };
+            memory::reserve(&mut names, 1)?;
+            // The name is copied twice, and the set grows.
+            memory::require(2 * (name.len() + 32))?;
             if seen.insert(name.to_vec()) {
                 names.extend(str::from_utf8(name).ok().filter(is_file).map(str::to_owned));
             }
@@ -247,7 +253,8 @@ fn list_once(directory: &Path) -> io::Result<Vec<String>> {
                 return Ok(names);
             }
             // Older node:wasi on macOS ignores the cookie, so the whole listing must fit into the buffer.
-            buffer.resize(2 * buffer.len(), 0);
+            let bytes = 2 * buffer.len();
+            memory::extend_to(&mut buffer, bytes)?;
         }
     }
 }
