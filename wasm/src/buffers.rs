@@ -2,6 +2,8 @@
 
 use std::{cell::Cell, ops::Range};
 
+use proglog::embed::memory;
+
 use crate::abi::{BUFFER_BYTES_MAX, Span};
 
 /// The buffers that `alloc` returned. Addresses from a caller are used only to find bytes in these buffers, so no
@@ -36,8 +38,9 @@ impl Buffers {
         }
         let bytes_len = usize::try_from(len).ok()?;
         let mut bytes = Vec::new();
+        memory::reserve(&mut self.buffers, 1).ok()?;
+        memory::require_lasting(bytes_len).ok()?;
         bytes.try_reserve_exact(bytes_len).ok()?;
-        self.buffers.try_reserve(1).ok()?;
         // Fill by doubling, because in the browser's module a single `resize` would write the bytes one by one.
         bytes.resize(bytes_len.min(64), 0);
         while bytes.len() < bytes_len {

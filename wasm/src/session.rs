@@ -5,11 +5,15 @@ mod steps;
 #[cfg(test)]
 mod tests;
 
-use std::{fmt::Display, time::Duration};
+use std::{fmt::Display, io, time::Duration};
 
 use proglog::{
     AppendOptions, Backend, Clock, Compaction, Drafts, Durability, Error, Frames, Gap, GapCause,
-    Limitation, Log, NewRecord, Offset, Options, Record, Retention, embed::ExternalSync,
+    Limitation, Log, NewRecord, Offset, Options, Record, Retention, SegmentSummary,
+    embed::{
+        ExternalSync,
+        memory::{self, OutOfMemory},
+    },
 };
 use serde::Serialize;
 
@@ -24,6 +28,11 @@ const OFFSET_LAST: i64 = i64::MAX - 1;
 
 /// The `read_batch` buffer is freed before the next read if it is larger than this.
 const BLOCK_BYTES_KEPT: usize = 4 << 20;
+
+/// An estimate of the memory that an empty log takes.
+const LOG_BYTES: usize = 16 << 10;
+/// An estimate of how often a log's name is copied into paths and messages.
+const NAME_COPIES: usize = 16;
 
 /// The open logs and buffers of a module instance. No argument can make its functions panic.
 pub struct Session<S: Storage> {
@@ -142,7 +151,14 @@ impl<S: Storage> Session<S> {
         record_bytes_max: i64,
         initial_offset: i64,
     ) -> Result<i32, Box<Failure>> {
-        let name = std::str::from_utf8(bytes_of(name, &self.buffers)?)
+        let name = bytes_of(name, &self.buffers)?;
+        memory::reserve(&mut self.logs, 1)?;
+        memory::require_lasting(
+            name.len()
+                .saturating_mul(NAME_COPIES)
+                .saturating_add(LOG_BYTES),
+        )?;
+        let name = std::str::from_utf8(name)
             .map_err(|_| invalid("the log's name is not UTF-8"))?
             .to_owned();
         let Flags {
@@ -239,7 +255,7 @@ impl<S: Storage> Session<S> {
     ) -> Result<i64, Box<Failure>> {
         let open = open_log(&self.logs, handle)?;
         let request = bytes_of(request, &self.buffers)?;
-        let entries = abi::entries(request).map_err(invalid)?;
+        let entries = abi::decode_entries(request)?;
         require_room(&open.log, entries.len() as u64)?;
         let options = open.append_options(promise, expected)?;
         let records = entries.iter().map(abi::Entry::record);
@@ -308,7 +324,9 @@ impl<S: Storage> Session<S> {
     /// An argument is invalid, or the log returns an error.
     pub fn append_frames(&mut self, handle: i32, frames: Input<'_>) -> Result<(), Box<Failure>> {
         let log = log(&self.logs, handle)?;
-        let frames = Frames::new(bytes_of(frames, &self.buffers)?.to_vec());
+        let frames = bytes_of(frames, &self.buffers)?;
+        memory::require(frames.len())?;
+        let frames = Frames::new(frames.to_vec());
         // Check that each frame's end offset fits into an `i64`. A gap frame can span any number of offsets.
         let mut rest = frames.clone();
         while let Some(Ok(frame)) = rest.next_frame() {
@@ -498,6 +516,8 @@ impl<S: Storage> Session<S> {
                 GapCause::of(cause.try_into().ok()?),
             )
         };
+        // The list grows by doubling.
+        memory::require(numbers.len().saturating_mul(size_of::<Gap>()))?;
         let gaps: Option<Vec<_>> = numbers.chunks(3).map(gap).collect();
         let gaps = (gaps.filter(|_| odd.is_empty())).ok_or_else(|| {
             invalid("a gap is invalid; give its first offset, its last offset and its cause")
@@ -589,8 +609,8 @@ impl<S: Storage> Session<S> {
     ///
     /// The handle is invalid.
     pub fn recovery_report(&mut self, handle: i32) -> Result<&[u8], Box<Failure>> {
-        let report = log(&self.logs, handle)?.recovery_report();
-        self.hold_json(&report)
+        let report = json(log(&self.logs, handle)?.recovery_report_ref())?;
+        Ok(self.hold(Held::Bytes(report)))
     }
 
     /// Returns [`Log::verify`] as JSON.
@@ -609,13 +629,19 @@ impl<S: Storage> Session<S> {
     ///
     /// The handle is invalid.
     pub fn segments(&mut self, handle: i32) -> Result<&[u8], Box<Failure>> {
-        let segments = log(&self.logs, handle)?.segments();
+        let log = log(&self.logs, handle)?;
+        memory::require(log.segment_count() * size_of::<SegmentSummary>())?;
+        let segments = log.segments();
         self.hold_json(&segments)
     }
 
     /// Stores the failure of a call for `last_error` and `last_conflict`, and returns its status.
     pub fn fail(&mut self, failure: Box<Failure>) -> Status {
         let status = failure.status;
+        if status == Status::Io {
+            // The call may have lacked memory, so free what earlier results hold.
+            (self.result, self.block) = (Held::Bytes(Vec::new()), Vec::new());
+        }
         if let Some(conflict) = &failure.conflict {
             self.last_conflict = conflict.encode();
         }
@@ -668,6 +694,13 @@ impl From<Error> for Box<Failure> {
             message: error.to_string(),
             conflict: Conflict::of(&error),
         })
+    }
+}
+
+impl From<OutOfMemory> for Box<Failure> {
+    #[cold]
+    fn from(error: OutOfMemory) -> Self {
+        Error::from(error).into()
     }
 }
 
@@ -739,9 +772,25 @@ fn compaction(
 }
 
 fn json(value: &impl Serialize) -> Result<Vec<u8>, Box<Failure>> {
-    // Writing JSON to memory cannot fail, because all keys of maps are text.
-    serde_json::to_vec(value)
-        .map_err(|_| Failure::new(Status::Io, "the answer cannot be written as JSON"))
+    let mut json = JsonBuffer(Vec::new());
+    // Only a lack of memory can make this fail, because all keys of maps are text.
+    serde_json::to_writer(&mut json, value).map_err(|_| OutOfMemory)?;
+    Ok(json.0)
+}
+
+/// A buffer that returns an error if it cannot grow.
+struct JsonBuffer(Vec<u8>);
+
+impl io::Write for JsonBuffer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        memory::reserve(&mut self.0, bytes.len())?;
+        self.0.extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 fn retention(bytes_max: i64, age_max_ms: i64) -> Result<Retention, Box<Failure>> {

@@ -1,13 +1,16 @@
 //! The encoding of records in an `append_batch` request.
 
-use proglog::{Header, NewRecord, Producer};
+use proglog::{
+    Error, Header, NewRecord, Producer,
+    embed::memory::{self, OutOfMemory},
+};
 use prost::{
     bytes::BufMut,
     encoding::{decode_varint, encode_varint, encoded_len_varint},
 };
 
 const LENGTH_BYTES: usize = 8;
-/// Smaller batches need too little memory to be worth a check.
+/// A smaller batch is not to blame if there is no memory for its list of records.
 const LARGE_BATCH_RECORDS: usize = 4096;
 const TAG_VALUE: u64 = 1 << 3 | 2;
 const TAG_TIMESTAMP_MS: u64 = 5 << 3;
@@ -169,34 +172,48 @@ impl Entry<'_> {
 ///
 /// Fails if an entry is not in the format of [`put_entry`], or if there is not enough memory for so many records. The
 /// message is meant for [`Status::InvalidArgument`](super::Status::InvalidArgument).
-pub fn entries(mut request: &[u8]) -> Result<Vec<Entry<'_>>, String> {
+pub fn entries(request: &[u8]) -> Result<Vec<Entry<'_>>, String> {
+    decode_entries(request).map_err(|e| e.to_string())
+}
+
+/// Like [`entries`], but tells a lack of memory from an invalid request.
+///
+/// # Errors
+///
+/// [`Error::InvalidArgument`] if an entry is not in the format of [`put_entry`], or if the batch has thousands of
+/// records and there is not enough memory for so many. [`Error::Io`] for any other lack of memory.
+pub fn decode_entries(mut request: &[u8]) -> Result<Vec<Entry<'_>>, Error> {
     const TOO_MANY: &str =
         "the batch has too many records for the module's memory; append fewer at a time";
+    let refusal = |records, e: OutOfMemory| match records {
+        LARGE_BATCH_RECORDS.. => Error::InvalidArgument(TOO_MANY.to_owned()),
+        _ => e.into(),
+    };
     let mut entries = Vec::new();
     while !request.is_empty() {
-        let entry = take_entry(&mut request).ok_or_else(|| {
-            format!(
+        let mut copied = Ok(());
+        let Some(entry) = take_entry(&mut request, &mut copied) else {
+            copied?;
+            return Err(Error::InvalidArgument(format!(
                 "entry {} of the batch is invalid; give its length in eight bytes, then the record's \
                  fields",
                 entries.len()
-            )
-        })?;
-        entries.try_reserve(1).map_err(|_| TOO_MANY)?;
+            )));
+        };
+        memory::reserve(&mut entries, 1).map_err(|e| refusal(entries.len(), e))?;
         entries.push(entry);
     }
-    if entries.len() >= LARGE_BATCH_RECORDS {
-        // The log builds a list of records from the entries, and a failed allocation there would trap.
-        let mut records = Vec::<NewRecord<'_>>::new();
-        records
-            .try_reserve_exact(entries.len())
-            .map_err(|_| TOO_MANY)?;
-        // The compiler may otherwise remove the unused allocation.
-        std::hint::black_box(records);
-    }
+    // The log builds a list of records from the entries.
+    memory::require(entries.len() * size_of::<NewRecord<'_>>())
+        .map_err(|e| refusal(entries.len(), e))?;
     Ok(entries)
 }
 
-fn take_entry<'a>(request: &mut &'a [u8]) -> Option<Entry<'a>> {
+/// Returns `None` if the entry is invalid, or if its headers cannot be `copied`.
+fn take_entry<'a>(
+    request: &mut &'a [u8],
+    copied: &mut Result<(), OutOfMemory>,
+) -> Option<Entry<'a>> {
     let (length, rest) = request.split_first_chunk::<LENGTH_BYTES>()?;
     let (mut fields, rest) = rest.split_at_checked(u64::from_be_bytes(*length).try_into().ok()?)?;
     *request = rest;
@@ -210,7 +227,13 @@ fn take_entry<'a>(request: &mut &'a [u8]) -> Option<Entry<'a>> {
             TAG_PRODUCER_SEQUENCE => entry.producer_sequence = take_number(&mut fields)?,
             TAG_TIMES => entry.appended_ms = take_number(&mut fields)?,
             TAG_TIMES_PACKED => entry.appended_ms = decode_time(take_bytes(&mut fields)?)?,
-            TAG_HEADERS => entry.headers.push(decode_header(take_bytes(&mut fields)?)?),
+            TAG_HEADERS => {
+                let (name, value) = decode_header(take_bytes(&mut fields)?)?;
+                *copied = memory::reserve(&mut entry.headers, 1)
+                    .and_then(|()| memory::require(name.len() + value.len()));
+                copied.as_ref().ok()?;
+                entry.headers.push(Header::new(name, value));
+            }
             _ => return None,
         }
     }
@@ -225,7 +248,7 @@ fn decode_time(mut times: &[u8]) -> Option<u64> {
     }
 }
 
-fn decode_header(mut fields: &[u8]) -> Option<Header> {
+fn decode_header(mut fields: &[u8]) -> Option<(&str, &[u8])> {
     let (mut name, mut value) = ("", &[][..]);
     while !fields.is_empty() {
         match take_number(&mut fields)? {
@@ -234,7 +257,7 @@ fn decode_header(mut fields: &[u8]) -> Option<Header> {
             _ => return None,
         }
     }
-    Some(Header::new(name, value))
+    Some((name, value))
 }
 
 fn take_bytes<'a>(fields: &mut &'a [u8]) -> Option<&'a [u8]> {

@@ -11,7 +11,7 @@ use std::{io, num::NonZero};
 
 use proglog::{Durability, Error, Gap, GapCause, Location, Offset, Options};
 
-pub use self::entry::{Entry, entries, entry_bytes, put_entry, times};
+pub use self::entry::{Entry, decode_entries, entries, entry_bytes, put_entry, times};
 
 /// The version of this interface, which `abi_version` returns.
 pub const VERSION: i32 = 3;
