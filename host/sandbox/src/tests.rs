@@ -37,6 +37,7 @@ mod group_commit;
 mod long_work;
 mod losses;
 mod maintenance;
+mod memory;
 mod options;
 mod outages;
 // Windows has no read-only instances.
