@@ -1,6 +1,9 @@
 //! The number of a record.
 
-use std::fmt;
+use std::{
+    fmt,
+    ops::{Add, AddAssign},
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +15,7 @@ use serde::{Deserialize, Serialize};
 /// ```
 /// use proglog::Offset;
 /// assert_eq!(Offset(41).next(), Offset(42));
+/// assert_eq!(Offset(40) + 2, Offset(42));
 /// assert_eq!(Offset(42).to_string(), "42");
 /// ```
 #[derive(
@@ -37,6 +41,21 @@ impl Offset {
     #[must_use]
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
+    }
+}
+
+/// Adds a number of records like [`Offset::plus`], saturating at `u64::MAX`.
+impl Add<u64> for Offset {
+    type Output = Self;
+
+    fn add(self, records: u64) -> Self {
+        self.plus(records)
+    }
+}
+
+impl AddAssign<u64> for Offset {
+    fn add_assign(&mut self, records: u64) {
+        *self = self.plus(records);
     }
 }
 
