@@ -143,6 +143,9 @@ pub mod testing {
 
 /// Parts for building a server or a WebAssembly host around logs. Other programs do not need them.
 pub mod embed {
+    #[cfg(not(target_family = "wasm"))]
+    #[doc(hidden)]
+    pub use crate::log::{AppendQueue, AppendTarget, retention_interval};
     #[doc(hidden)]
     pub use crate::log::{CommitBatching, ExternalSync};
     /// The checks that keep a wasm module from trapping for lack of memory.

@@ -38,7 +38,14 @@ use self::shared::Shared;
 #[cfg(feature = "stream")]
 pub use self::subscribe::SubscriptionStream;
 #[cfg(not(target_family = "wasm"))]
-pub use self::{awaited::Appending, maintain::Unfinished};
+pub use self::{
+    awaited::Appending,
+    maintain::Unfinished,
+    shared::{
+        awaited::queue::{AppendQueue, AppendTarget},
+        background::retention_interval,
+    },
+};
 pub use self::{
     maintain::{
         Compacted, CompactedSegment, Compaction, Kept, LeftAlone, LeftAloneReason, Lost, Repair,

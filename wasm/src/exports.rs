@@ -324,3 +324,53 @@ extern "C" fn proglog_last_conflict() -> i64 {
         .flatten()
         .unwrap_or_else(|| Status::InvalidArgument.code().into())
 }
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_last_error_fields() -> i64 {
+    packed(Session::last_error_fields)
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_append_awaited(
+    handle: i32,
+    ptr: i32,
+    len: i32,
+    promise: i32,
+    expected: i64,
+) -> i64 {
+    number(|session| session.append_awaited(handle, buffer(ptr, len), promise, expected))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_reserve(handle: i32, bytes: i64) -> i32 {
+    status(|session| session.reserve(handle, bytes))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_read_unchecked(handle: i32, from: i64, bytes_max: i32) -> i64 {
+    packed(|session| session.read_unchecked(handle, from, bytes_max))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_stop_writing(handle: i32) -> i32 {
+    status(|session| session.stop_writing(handle))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_repair(
+    name_ptr: i32,
+    name_len: i32,
+    flags: i32,
+    segment_bytes_max: i64,
+    index_bytes_max: i64,
+    record_bytes_max: i64,
+    initial_offset: i64,
+) -> i64 {
+    let numbers = [
+        segment_bytes_max,
+        index_bytes_max,
+        record_bytes_max,
+        initial_offset,
+    ];
+    packed(|session| session.repair(buffer(name_ptr, name_len), flags, numbers))
+}

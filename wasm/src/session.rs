@@ -1,6 +1,7 @@
 //! The layer between the module's exports and the log: handles, buffers, results and errors.
 
 mod host_sync;
+mod native_host;
 mod steps;
 #[cfg(test)]
 mod tests;
@@ -20,7 +21,7 @@ use serde::Serialize;
 use self::steps::Begun;
 use crate::{
     Buffers, Storage,
-    abi::{self, Conflict, Expected, Flags, Promise, Span, Status},
+    abi::{self, Conflict, ErrorFields, Expected, Flags, Promise, Span, Status},
 };
 
 /// The highest offset that a record can get. The next offset must still fit into an `i64` result.
@@ -97,6 +98,8 @@ pub struct Failure {
     pub message: String,
     /// The details for `last_conflict`, if this is a conflict.
     pub conflict: Option<Conflict>,
+    /// The details for `last_error_fields`.
+    pub fields: Option<ErrorFields>,
 }
 
 impl<S: Storage> Session<S> {
@@ -151,44 +154,19 @@ impl<S: Storage> Session<S> {
         record_bytes_max: i64,
         initial_offset: i64,
     ) -> Result<i32, Box<Failure>> {
-        let name = bytes_of(name, &self.buffers)?;
         memory::reserve(&mut self.logs, 1)?;
-        memory::require_lasting(
-            name.len()
-                .saturating_mul(NAME_COPIES)
-                .saturating_add(LOG_BYTES),
-        )?;
-        let name = std::str::from_utf8(name)
-            .map_err(|_| invalid("the log's name is not UTF-8"))?
-            .to_owned();
-        let Flags {
-            read_only,
-            durability,
-        } = Flags::decode(flags & !Flags::LIMITS)
-            .ok_or_else(|| invalid(format_args!("flags {flags:#x} have unknown bits")))?;
-        let mut options = Options::new().durability(durability).clock(Clock::NONE);
-        Flags::apply_limits(flags, &mut options);
-        if let Some(bytes) = set("segment_bytes_max", segment_bytes_max)? {
-            options = options.segment_bytes_max(bytes);
-        }
-        if let Some(bytes) = set("index_bytes_max", index_bytes_max)? {
-            options = options.index_bytes_max(bytes);
-        }
-        if let Some(bytes) = set("record_bytes_max", record_bytes_max)? {
-            options = options.record_bytes_max(bytes);
-        }
-        if let Some(offset) = set("initial_offset", initial_offset)? {
-            options = options.initial_offset(offset);
-        }
+        let name = self.name_of(name)?;
+        let numbers = [
+            segment_bytes_max,
+            index_bytes_max,
+            record_bytes_max,
+            initial_offset,
+        ];
         // Check the options before the storage creates anything for the log.
-        options.validate()?;
-        if !read_only
-            && self
-                .logs
-                .iter()
-                .any(|open| !open.read_only && open.name == name)
-        {
-            return Err(Error::Locked { directory: name }.into());
+        let (options, read_only) = options_of(flags, numbers)?;
+        let durability = options.durability;
+        if !read_only {
+            self.require_no_writer(&name)?;
         }
         let handle = self.next_handle;
         let next_handle = handle
@@ -212,6 +190,25 @@ impl<S: Storage> Session<S> {
         });
         self.next_handle = next_handle;
         Ok(handle)
+    }
+
+    /// Returns the name of a log that is about to be opened, if there is memory for that.
+    fn name_of(&self, name: Input<'_>) -> Result<String, Box<Failure>> {
+        let name = bytes_of(name, &self.buffers)?;
+        let bytes = name.len().saturating_mul(NAME_COPIES);
+        memory::require_lasting(bytes.saturating_add(LOG_BYTES))?;
+        let name = std::str::from_utf8(name);
+        Ok(name
+            .map_err(|_| invalid("the log's name is not UTF-8"))?
+            .to_owned())
+    }
+
+    fn require_no_writer(&self, name: &str) -> Result<(), Box<Failure>> {
+        if (self.logs.iter()).any(|open| !open.read_only && open.name == name) {
+            let directory = name.to_owned();
+            return Err(Error::Locked { directory }.into());
+        }
+        Ok(())
     }
 
     /// Appends a record that has only a value, and returns its offset. The timestamp is also the time of arrival; 0
@@ -253,12 +250,29 @@ impl<S: Storage> Session<S> {
         promise: i32,
         expected: i64,
     ) -> Result<i64, Box<Failure>> {
+        self.append_entries(handle, request, promise, expected, false)
+    }
+
+    #[inline(always)]
+    fn append_entries(
+        &mut self,
+        handle: i32,
+        request: Input<'_>,
+        promise: i32,
+        expected: i64,
+        is_awaited: bool,
+    ) -> Result<i64, Box<Failure>> {
         let open = open_log(&self.logs, handle)?;
         let request = bytes_of(request, &self.buffers)?;
         let entries = abi::decode_entries(request)?;
         require_room(&open.log, entries.len() as u64)?;
         let options = open.append_options(promise, expected)?;
         let records = entries.iter().map(abi::Entry::record);
+        let is_synced = options.durability == Some(Durability::Synced);
+        if is_awaited && (!is_synced || open.is_deferred(options)) {
+            let records = Vec::from_iter(records);
+            return result(open.log.append_awaited(&records, options)?.start);
+        }
         if open.is_deferred(options) {
             let records = Vec::from_iter(records);
             return result(open.log.append_deferred(&records, options)?.start);
@@ -371,15 +385,20 @@ impl<S: Storage> Session<S> {
         from: i64,
         bytes_max: i32,
     ) -> Result<&[u8], Box<Failure>> {
-        let bytes_max = usize::try_from(bytes_max)
-            .map_err(|_| invalid(format_args!("bytes_max is {bytes_max}; give 0 or more")))?;
+        let bytes_max = self.begin_block(bytes_max)?;
+        let log = log(&self.logs, handle)?;
+        let bytes = log.read_batch_into(offset_arg(from)?, bytes_max, &mut self.block)?;
+        Ok(&self.block[..bytes])
+    }
+
+    /// Frees the last result before a read into `block`, and returns the argument `bytes_max`.
+    fn begin_block(&mut self, bytes_max: i32) -> Result<usize, Box<Failure>> {
         self.result = Held::Bytes(Vec::new());
         if self.block.len() > BLOCK_BYTES_KEPT {
             self.block = Vec::new();
         }
-        let log = log(&self.logs, handle)?;
-        let bytes = log.read_batch_into(offset_arg(from)?, bytes_max, &mut self.block)?;
-        Ok(&self.block[..bytes])
+        usize::try_from(bytes_max)
+            .map_err(|_| invalid(format_args!("bytes_max is {bytes_max}; give 0 or more")))
     }
 
     /// Calls [`Log::truncate_before`].
@@ -682,6 +701,7 @@ impl Failure {
             status,
             message: message.into(),
             conflict: None,
+            fields: None,
         })
     }
 }
@@ -693,6 +713,7 @@ impl From<Error> for Box<Failure> {
             status: Status::of(&error),
             message: error.to_string(),
             conflict: Conflict::of(&error),
+            fields: native_host::fields_of(&error),
         })
     }
 }
@@ -735,6 +756,37 @@ impl<S: Storage> OpenLog<S> {
         options.expected_next_offset = expected.0;
         Ok(options)
     }
+}
+
+/// Decodes the arguments of `open`. Returns the options, and whether the log is only read.
+fn options_of(flags: i32, numbers: [i64; 4]) -> Result<(Options, bool), Box<Failure>> {
+    let [
+        segment_bytes_max,
+        index_bytes_max,
+        record_bytes_max,
+        initial_offset,
+    ] = numbers;
+    let Flags {
+        read_only,
+        durability,
+    } = Flags::decode(flags & !Flags::LIMITS)
+        .ok_or_else(|| invalid(format_args!("flags {flags:#x} have unknown bits")))?;
+    let mut options = Options::new().durability(durability).clock(Clock::NONE);
+    Flags::apply_limits(flags, &mut options);
+    if let Some(bytes) = set("segment_bytes_max", segment_bytes_max)? {
+        options = options.segment_bytes_max(bytes);
+    }
+    if let Some(bytes) = set("index_bytes_max", index_bytes_max)? {
+        options = options.index_bytes_max(bytes);
+    }
+    if let Some(bytes) = set("record_bytes_max", record_bytes_max)? {
+        options = options.record_bytes_max(bytes);
+    }
+    if let Some(offset) = set("initial_offset", initial_offset)? {
+        options = options.initial_offset(offset);
+    }
+    options.validate()?;
+    Ok((options, read_only))
 }
 
 /// Refuses records if the log's next offset would no longer fit into an `i64` result.

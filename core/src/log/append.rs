@@ -204,7 +204,7 @@ impl<B: Backend> Log<B> {
     ///
     /// Appends use up the space, and closing the log frees what is left. A log in a directory also prepares some space
     /// by itself; [`FsBackend::prepare`](crate::FsBackend::prepare) changes how much, or turns all preparing off.
-    /// `reserve` does nothing if preparing is turned off, or if the log is in memory or in a sandbox. `bytes` is
+    /// `reserve` does nothing if preparing is turned off, or if the log is in memory. `bytes` is
     /// silently capped at the active segment's remaining capacity. To reserve more, raise
     /// [`Options::segment_bytes_max`](crate::Options::segment_bytes_max).
     ///

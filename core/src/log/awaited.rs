@@ -1,4 +1,4 @@
-//! The methods that append from async code. `shared/awaited.rs` has their queue.
+//! The methods that append from async code. `shared/awaited/queue.rs` has their queue.
 
 use std::{
     fmt,
@@ -8,7 +8,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use super::shared::awaited::{Outcome, poll_outcome};
+use super::shared::awaited::queue::{AppendQueue, Outcome, Queued, poll_outcome};
 #[cfg(doc)]
 use crate::Error;
 use crate::{AppendOptions, Backend, Log, NewRecord, Offset, Result};
@@ -50,7 +50,7 @@ impl<B: Backend> Log<B> {
     /// ```
     pub fn append_async<'a>(&self, record: impl Into<NewRecord<'a>>) -> Appending<Offset> {
         Appending {
-            outcome: self.shared.awaited.queue(
+            outcome: self.shared.awaited.submit(
                 &self.shared.appender,
                 &[record.into()],
                 AppendOptions::new(),
@@ -90,7 +90,7 @@ impl<B: Backend> Log<B> {
             outcome: self
                 .shared
                 .awaited
-                .queue(&self.shared.appender, &records, options.into()),
+                .submit(&self.shared.appender, &records, options.into()),
             output: |offsets| offsets,
         }
     }
@@ -114,7 +114,7 @@ impl<B: Backend> Log<B> {
     /// ```
     #[must_use]
     pub fn queued_bytes(&self) -> u64 {
-        self.shared.awaited.bytes()
+        self.shared.awaited.queue.bytes()
     }
 }
 
@@ -123,6 +123,20 @@ impl<B: Backend> Log<B> {
 pub struct Appending<T> {
     outcome: Arc<Outcome>,
     output: fn(Range<Offset>) -> T,
+}
+
+impl<P> AppendQueue<P> {
+    /// Queues an append, and returns its future. The caller must see to it that [`AppendQueue::finish`] is called.
+    pub fn enqueue<T>(
+        &self,
+        records: &[NewRecord<'_>],
+        options: AppendOptions,
+        output: fn(Range<Offset>) -> T,
+    ) -> Appending<T> {
+        let outcome = Arc::default();
+        self.push(Queued::new(records, options, &outcome));
+        Appending { outcome, output }
+    }
 }
 
 impl<T> fmt::Debug for Appending<T> {

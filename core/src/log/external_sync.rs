@@ -5,7 +5,10 @@ use std::{io, ops::Range};
 
 use super::{
     Log,
-    shared::{commit::ExternalSync, producer_table::BATCHES_MAX},
+    shared::{
+        commit::ExternalSync,
+        producer_table::{AWAITED_BATCHES_MAX, BATCHES_MAX},
+    },
 };
 use crate::{AppendOptions, Backend, NewRecord, Offset, Result};
 
@@ -23,6 +26,18 @@ impl<B: Backend> Log<B> {
         Ok(appender
             .begin_append(records, options, BATCHES_MAX)?
             .offsets())
+    }
+
+    /// Like [`Log::append_deferred`], but remembers as many of the producer's batches as for an awaited append.
+    pub fn append_awaited(
+        &self,
+        records: &[NewRecord<'_>],
+        options: AppendOptions,
+    ) -> Result<Range<Offset>> {
+        self.shared.append_queued_async();
+        let appender = &self.shared.appender;
+        let pending = appender.begin_append(records, options, AWAITED_BATCHES_MAX)?;
+        Ok(pending.offsets())
     }
 
     /// Like [`Log::append_deferred`], for [`Log::append_verbatim`]. Returns whether the drafts were appended.

@@ -3,7 +3,7 @@
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 use std::path::Path;
 
-use super::shared::Shared;
+use super::shared::{Shared, recover::Listing, remove_log};
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 use crate::FsBackend;
 use crate::{Backend, Log, Options, Result};
@@ -219,5 +219,11 @@ impl<B: Backend> Log<B> {
     /// ```
     pub fn remove(self) -> Result<()> {
         Ok(self.shared.remove()?)
+    }
+
+    /// Removes the files of a closed log like [`Log::remove`], without reading them. Only the sandbox uses this.
+    #[doc(hidden)]
+    pub fn remove_on(backend: &B) -> Result<()> {
+        Ok(remove_log(backend, Listing::now(backend)?.bases())?)
     }
 }

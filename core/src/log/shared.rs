@@ -64,7 +64,7 @@ use self::{
     writer::{Writer, WriterState},
 };
 use crate::{
-    Backend, Error, Options, Report, Result, error::BoxedError, segment::remove_files,
+    Backend, Error, Offset, Options, Report, Result, error::BoxedError, segment::remove_files,
     sync::atomic::AtomicUsize,
 };
 
@@ -173,15 +173,15 @@ impl<B: Backend> Shared<B> {
     #[inline(always)]
     pub(super) fn append_queued_async(&self) {
         #[cfg(not(target_family = "wasm"))]
-        if self.awaited.bytes() != 0 {
-            self.awaited.append_queued(&self.appender);
+        if self.awaited.queue.bytes() != 0 {
+            self.awaited.queue.append_queued(&self.appender);
         }
     }
 
     /// Like [`Shared::append_queued_async`], but also syncs these appends and completes their futures.
     pub(super) fn finish_queued_async(&self) {
         #[cfg(not(target_family = "wasm"))]
-        self.awaited.finish(&self.appender);
+        self.awaited.queue.finish(&self.appender);
     }
 
     /// Seals the last segment and releases the directory for another writer. Reads may continue.
@@ -250,16 +250,18 @@ impl<B: Backend> Shared<B> {
         self.status.begin_close();
         let _closed = self.segments.close_sealed();
         let list = self.segments.list_owned();
-        crate::segment::require_unheld(self.directory.backend(), list.bases())?;
-        remove_files(
-            self.directory.backend(),
-            list.entries().iter().rev().map(|entry| entry.base),
-        )?;
-        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-        for name in [outbox::OUTBOX_COPY, outbox::OUTBOX_FILE] {
-            crate::segment::remove_file(self.directory.backend(), name)?;
-        }
-        let directory = self.directory.backend().remove_directory();
-        directory.map_err(|e| Error::io("remove directory", self.directory.backend().name(), e))
+        remove_log(self.directory.backend(), list.bases())
     }
+}
+
+/// Removes the files of the segments with these base offsets and of the outbox, and then the directory if it is empty.
+pub(super) fn remove_log(backend: &impl Backend, bases: &[Offset]) -> Result<(), BoxedError> {
+    crate::segment::require_unheld(backend, bases)?;
+    remove_files(backend, bases.iter().rev().copied())?;
+    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+    for name in [outbox::OUTBOX_COPY, outbox::OUTBOX_FILE] {
+        crate::segment::remove_file(backend, name)?;
+    }
+    let directory = backend.remove_directory();
+    directory.map_err(|e| Error::io("remove directory", backend.name(), e))
 }

@@ -419,6 +419,13 @@ impl Backend for FsBackend {
         Ok(system::space(&self.directory)?.bytes.map(|it| it.free))
     }
 
+    /// WASI has no call for this, so ask the host through a path that only such a host finds.
+    #[cfg(all(target_os = "wasi", target_env = "p1"))]
+    fn available_bytes(&self) -> io::Result<Option<u64>> {
+        let answer = fs::symlink_metadata(self.directory.join("proglog.space/available"));
+        Ok(answer.ok().map(|it| it.len()))
+    }
+
     fn sync_directory(&self) -> io::Result<()> {
         match self.defers_syncs {
             true => Ok(()),
@@ -474,6 +481,13 @@ impl FsFile {
     pub fn begin_write_back(file: &File, bytes: std::ops::Range<u64>) {
         #[cfg(target_os = "linux")]
         system::begin_write_back(file, bytes);
+    }
+
+    /// Returns the open file. Only the sandbox uses this.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn as_file(&self) -> &File {
+        &self.file
     }
 
     /// Returns whether the file has this device and inode. Asks again before it denies that, because exFAT can change

@@ -2,7 +2,7 @@
 
 use std::{io, path::Path, time::Duration};
 
-use proglog_abi::{Conflict, Status};
+use proglog_abi::{Conflict, ErrorFields, Status};
 
 /// A result with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -16,7 +16,21 @@ pub struct Error {
     conflict: Option<Conflict>,
     is_refusal: bool,
     answer: Option<Box<Answer>>,
+    fields: Fields,
 }
+
+/// The fields of the [`proglog::Error`] that an error stands for. They add nothing to the message, and not every engine
+/// has them, so comparisons ignore them.
+#[derive(Clone, Debug, Default)]
+struct Fields(Option<Box<ErrorFields>>);
+
+impl PartialEq for Fields {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Fields {}
 
 /// The details of an HTTP error response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,6 +106,7 @@ impl Error {
             conflict: None,
             is_refusal: false,
             answer: None,
+            fields: Fields::default(),
         }
     }
 
@@ -99,6 +114,37 @@ impl Error {
     #[doc(hidden)]
     pub fn with_conflict(self, conflict: Option<Conflict>) -> Self {
         Self { conflict, ..self }
+    }
+
+    /// Attaches the fields for [`Error::into_log_error`].
+    #[doc(hidden)]
+    pub fn with_fields(self, fields: Option<ErrorFields>) -> Self {
+        let fields = Fields(fields.map(Box::new));
+        Self { fields, ..self }
+    }
+
+    /// Returns the error that a [`proglog::Log`] in `directory` would return. A kind that it lacks becomes an I/O error,
+    /// with this error as its source.
+    #[doc(hidden)]
+    pub fn into_log_error(mut self, directory: &Path) -> proglog::Error {
+        match (self.fields.0.take(), self.kind) {
+            (Some(fields), _) => (*fields).into(),
+            (None, ErrorKind::InvalidArgument) => proglog::Error::InvalidArgument(self.message),
+            (None, ErrorKind::ReadOnly) => proglog::Error::ReadOnly,
+            (None, ErrorKind::Closed) => proglog::Error::Closed,
+            (None, _) => proglog::Error::Io {
+                action: "use",
+                file: directory.display().to_string(),
+                source: self.into(),
+            },
+        }
+    }
+
+    /// Returns the error of a later change, if this one has poisoned a log.
+    #[doc(hidden)]
+    pub fn as_poison(&self) -> Self {
+        let cause = crate::outage::cause_of(self);
+        proglog::Error::Poisoned { cause }.into()
     }
 
     pub(crate) fn with_advice(self, advice: &str) -> Self {
@@ -177,7 +223,9 @@ impl Error {
 
 impl From<proglog::Error> for Error {
     fn from(error: proglog::Error) -> Self {
-        Self::new(Status::of(&error).into(), error.to_string()).with_conflict(Conflict::of(&error))
+        Self::new(Status::of(&error).into(), error.to_string())
+            .with_conflict(Conflict::of(&error))
+            .with_fields(ErrorFields::of(&error))
     }
 }
 
@@ -222,6 +270,7 @@ impl From<Status> for ErrorKind {
 
 /// Builds the error for a failed file operation. `action` is a verb such as "read" or "write to".
 pub fn failed(action: &str, path: &Path, error: &io::Error) -> Error {
-    let message = format!("could not {action} {}: {error}", path.display());
-    Error::new(ErrorKind::Io, message)
+    let file = path.display().to_string();
+    let message = format!("could not {action} {file}: {error}");
+    Error::new(ErrorKind::Io, message).with_fields(Some(ErrorFields::io(action, file, error)))
 }

@@ -20,6 +20,7 @@ use proglog::{
 };
 
 use self::following::Following;
+pub use self::plain::{fallible, infallible};
 use crate::{
     Engine, Mode, Records, Result, Subscription, forward,
     outage::OutageReporter,

@@ -1,6 +1,9 @@
 //! Reads ahead from a guest, for scans and subscriptions.
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    ops::Deref,
+    sync::{Arc, OnceLock},
+};
 
 use proglog::{Access, Backend, BackendFile, Frames, FsFile, Offset, Options, Record};
 use proglog_engine::{lock, native::files_to_read, reopening::Opener};
@@ -42,8 +45,8 @@ impl Closed {
 }
 
 /// An offset in a [`WasmLog`], with the frames that were read ahead from there.
-pub(super) struct Cursor<'a> {
-    log: &'a WasmLog,
+pub(super) struct Cursor<L> {
+    log: L,
     next: Offset,
     /// Frames from the guest, which has verified their checksums. The cursor validates each frame as it reads it.
     frames: Frames,
@@ -57,11 +60,12 @@ pub(super) struct Cursor<'a> {
     reader: Option<GuestLog>,
 }
 
-impl<'a> Cursor<'a> {
-    pub(super) fn new(log: &'a WasmLog, next: Offset) -> Self {
+impl<L: Deref<Target = WasmLog>> Cursor<L> {
+    pub(super) fn new(log: L, next: Offset) -> Self {
         let mut shared = lock(&log.inner.opener().closed);
         let closed = shared.upgrade().unwrap_or_default();
         *shared = Arc::downgrade(&closed);
+        drop(shared);
         Self {
             log,
             next,
@@ -72,6 +76,12 @@ impl<'a> Cursor<'a> {
             closed_at: None,
             reader: None,
         }
+    }
+
+    /// Makes the first reads small, for a caller that may want only a few records.
+    pub(super) fn starting_small(mut self) -> Self {
+        self.read_bytes = READ_BYTES_MIN;
+        self
     }
 
     pub(super) fn offset(&self) -> Offset {

@@ -25,11 +25,12 @@ use wasi_common::{
     dir::{OpenResult, ReaddirCursor, ReaddirEntity},
     file::{FdFlags, FileType, Filestat, OFlags},
     snapshots::preview_1::types::Errno,
-    sync::{Dir, ambient_authority, dir::Dir as Files, file::File},
+    sync::{Dir, ambient_authority, dir::Dir as Files},
 };
 
 use super::{
     files::{OpenFile, for_guest},
+    guest_file::GuestFile,
     removals::Removals,
     system,
     write_back::WriteBack,
@@ -61,6 +62,7 @@ struct Shared {
     /// Whether all names are durable. False at first, because an earlier writer may have been killed before its sync.
     is_synced: AtomicBool,
     sync_failure: OnceLock<io::Error>,
+    is_revoked: Arc<AtomicBool>,
     removals: Arc<Removals>,
 }
 
@@ -109,6 +111,7 @@ impl GuestDir {
                 names_made: AtomicU64::default(),
                 is_synced: AtomicBool::new(false),
                 sync_failure: OnceLock::new(),
+                is_revoked: Arc::default(),
                 removals,
             }),
         })
@@ -120,6 +123,12 @@ impl GuestDir {
 
     pub(super) fn host(&self) -> &FsBackend {
         &self.shared.host
+    }
+
+    /// Refuses all further writes, also to files that are open, so that the lock can be released while a guest lives.
+    /// The caller holds the guest's lock.
+    pub(super) fn revoke(&self) {
+        self.shared.is_revoked.store(true, Relaxed);
     }
 
     /// Handles the guest's `fd_sync` on the directory. A failed sync is never retried.
@@ -177,6 +186,7 @@ impl Shared {
     fn may_write(&self) -> Result<(), Error> {
         match self.mode {
             Mode::Read => Err(Errno::Rofs.into()),
+            Mode::Write if self.is_revoked.load(Relaxed) => Err(Errno::Rofs.into()),
             Mode::Write if self.is_moved()? => Err(Errno::Stale.into()),
             Mode::Write => Ok(()),
         }
@@ -289,18 +299,18 @@ impl WasiDir for GuestDir {
         options.read(read).write(writes);
         options.truncate(oflags.contains(OFlags::TRUNCATE));
         let file = shared.entries.open_with(path, &options);
-        let file = file.map_err(for_guest)?;
-        // Duplicate the descriptor instead of reopening the path, which may now refer to another file.
-        let same = file.try_clone().map_err(for_guest)?;
+        let file = Arc::new(shared.host.adopt(file.map_err(for_guest)?.into_std(), path));
+        let is_revoked = Arc::clone(&shared.is_revoked);
         *lock(&shared.opened) = Some(OpenFile {
-            file: Arc::new(shared.host.adopt(same.into_std(), path)),
+            file: Arc::clone(&file),
             store_base: base_in_name(path, STORE_SUFFIX),
             write_back: WriteBack::default(),
             reads: read,
             writes: write,
+            is_revoked: Arc::clone(&is_revoked),
             bytes_read: Arc::clone(&shared.bytes_read),
         });
-        Ok(OpenResult::File(Box::new(File::from_cap_std(file))))
+        Ok(OpenResult::File(Box::new(GuestFile { file, is_revoked })))
     }
 
     async fn readdir(
@@ -353,6 +363,20 @@ impl WasiDir for GuestDir {
     async fn get_path_filestat(&self, path: &str, _follow: bool) -> Result<Filestat, Error> {
         if path == "." {
             return self.get_filestat().await;
+        }
+        // By this path, the guest asks for `Backend::available_bytes`.
+        if path == "proglog.space/available" {
+            let available = self.shared.host.available_bytes().map_err(for_guest)?;
+            return Ok(Filestat {
+                device_id: 0,
+                inode: 0,
+                filetype: FileType::RegularFile,
+                nlink: 0,
+                size: available.ok_or(Errno::Noent)?,
+                atim: None,
+                mtim: None,
+                ctim: None,
+            });
         }
         // By this path, the guest asks for `Backend::is_held`.
         if let Some(name) = path.strip_suffix("/removable") {

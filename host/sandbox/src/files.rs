@@ -10,7 +10,7 @@ use std::{
     ops::Range,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
 
@@ -29,6 +29,8 @@ pub(super) struct OpenFile {
     pub(super) write_back: WriteBack,
     pub(super) reads: bool,
     pub(super) writes: bool,
+    /// See [`GuestDir::revoke`](super::directory::GuestDir::revoke).
+    pub(super) is_revoked: Arc<AtomicBool>,
     /// Counts the bytes read from all files of the guest.
     pub(super) bytes_read: Arc<AtomicU64>,
 }
@@ -100,7 +102,8 @@ impl OpenFiles {
 
     /// Handles `fd_pwrite` in the same way as [`OpenFiles::read`] handles `fd_pread`.
     pub(super) fn write(&mut self, memory: &mut [u8], fd: i32, transfer: Transfer) -> Option<i32> {
-        let file = self.files.get_mut(&fd).filter(|file| file.writes)?;
+        let file = self.files.get_mut(&fd)?;
+        (file.writes && !file.is_revoked.load(Relaxed)).then_some(())?;
         let (part, done) = transfer.ranges(memory)?;
         let (bytes, position) = (part.len(), transfer.at.cast_unsigned());
         let written = file.file.write_at(&memory[part], position);

@@ -86,6 +86,10 @@ impl Ticket {
         let group = &*self.group;
         let is_done = || self.is_done();
         let has_leader = || group.has_leader.load(SeqCst);
+        // Make no request for a sync that has happened, or the next leader would wait for as many requests.
+        if is_done() {
+            return Ok(());
+        }
         group.arrived.fetch_add(1, SeqCst);
         let (mut state, mut spins) = (lock(&group.state), 0);
         while has_leader() && !is_done() {

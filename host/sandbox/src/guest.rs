@@ -4,24 +4,27 @@
 
 mod calls;
 mod host_sync;
+mod library;
 mod steps;
 
 use std::{
     num::NonZero,
-    path::PathBuf,
+    ops::Range,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex, OnceLock, Weak, atomic::AtomicU64},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use proglog::{
-    AgeClock, AppendOptions, Clock, Drafts, Durability, Frames, GapCause, Location, NewRecord,
-    Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary, system::AddressShare,
+    AgeClock, AppendOptions, Clock, Damaged, Drafts, Durability, Frames, FsBackend, GapCause,
+    Location, NewRecord, Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
+    system::AddressShare,
 };
 use proglog_abi::{self as abi, Expected, Flags, Promise, Span};
 use wasmtime::{Memory, Store, Trap, UpdateDeadline};
 
-use self::calls::Exports;
+use self::calls::{Exports, OpenParams};
 pub(super) use self::steps::Begun;
 #[cfg(test)]
 pub(super) use self::steps::compaction_scans;
@@ -45,6 +48,7 @@ pub(super) struct GuestOpener {
     pub(super) module: GuestModule,
     pub(super) directory: PathBuf,
     pub(super) limits: Limits,
+    pub(super) contract: Contract,
     pub(super) restarts: Arc<AtomicU64>,
     pub(super) removals: Arc<Removals>,
     pub(super) changes: Arc<Changes>,
@@ -52,6 +56,49 @@ pub(super) struct GuestOpener {
     pub(super) closed: Arc<Mutex<Weak<OnceLock<Closed>>>>,
     #[cfg(feature = "test-guests")]
     pub(super) call_counts: Arc<crate::call_counts::CallCounts>,
+}
+
+impl GuestOpener {
+    /// Returns an opener for the log's own module. Fails if that cannot be loaded, or does not support the options.
+    pub(super) fn of_log(
+        directory: &Path,
+        options: &Options,
+        limits: Limits,
+        contract: Contract,
+    ) -> crate::Result<Self> {
+        crate::WasmLog::check_options(options)?;
+        let module = GuestModule::log().map_err(|e| Fault::Broken(e).into_start_error())?;
+        Ok(Self::new(module.clone(), directory, limits, contract))
+    }
+
+    pub(super) fn new(
+        module: GuestModule,
+        directory: &Path,
+        limits: Limits,
+        contract: Contract,
+    ) -> Self {
+        Self {
+            module,
+            directory: FsBackend::anchored(directory),
+            limits,
+            contract,
+            restarts: Arc::default(),
+            removals: Arc::default(),
+            changes: Arc::default(),
+            closed: Arc::default(),
+            #[cfg(feature = "test-guests")]
+            call_counts: Arc::default(),
+        }
+    }
+}
+
+/// Whose documentation a log follows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Contract {
+    /// That of [`WasmLog`](crate::WasmLog), which takes changes again after a trap.
+    Engine,
+    /// That of [`proglog::Log`]: a trap poisons the log, errors have their fields, and a closed log can be read.
+    Library,
 }
 
 /// Maximum number of sealed segments that a guest keeps open. They take half of the files that it may open.
@@ -111,6 +158,11 @@ fn time_arg(now_ms: Option<u64>) -> i64 {
     i64::try_from(now_ms.unwrap_or(0)).unwrap_or(i64::MAX)
 }
 
+fn promise_of(how: AppendOptions) -> i32 {
+    let (durability, copied) = (how.durability, how.copied);
+    Promise { durability, copied }.encode()
+}
+
 type Result<T, E = Fault> = std::result::Result<T, E>;
 
 pub(super) struct Guest {
@@ -146,6 +198,9 @@ pub(super) struct Guest {
     age_clock: Option<AgeClock>,
     /// Identifies this guest. Unfinished work holds a clone, so that a replacement guest cannot continue the work.
     identity: Arc<()>,
+    has_error_fields: bool,
+    /// Whether [`Guest::stop_writing`] has made all records durable.
+    has_stopped: bool,
     /// Whether the guest has searched the log for its producers since the last truncation.
     pub(super) knows_producers: bool,
 }
@@ -156,6 +211,24 @@ impl Guest {
 
     /// Instantiates the module and opens the log in it.
     pub(super) fn open(
+        opener: &GuestOpener,
+        directory: &GuestDir,
+        options: &Options,
+        memory: MemoryShare,
+    ) -> Result<Self> {
+        let mut guest = Self::instantiate(opener, directory, options, memory)?;
+        let params = guest.open_params(directory.mode())?;
+        let opened = guest.scan(1, |exports| &exports.open, params)?;
+        guest.handle = match guest.checked(opened.into())? {
+            1.. => opened,
+            _ => return Err(returned("no handle for the log that it opened")),
+        };
+        guest.done(|exports| &exports.defer_syncs, guest.handle)?;
+        Ok(guest)
+    }
+
+    /// Instantiates the module, and opens no log.
+    pub(super) fn instantiate(
         opener: &GuestOpener,
         directory: &GuestDir,
         options: &Options,
@@ -216,6 +289,8 @@ impl Guest {
             opened_at: Instant::now(),
             age_clock: None,
             identity: Arc::default(),
+            has_error_fields: opener.contract == Contract::Library,
+            has_stopped: false,
             knows_producers: false,
         };
         let version = guest.call(|exports| &exports.abi_version, ())?;
@@ -225,19 +300,17 @@ impl Guest {
                 abi::VERSION
             )));
         }
-        guest.handle = guest.open_log(directory.mode())?;
-        guest.done(|exports| &exports.defer_syncs, guest.handle)?;
         Ok(guest)
     }
 
-    /// Returns how many file descriptors a read-only guest may need. Each file, and the directory, takes two.
+    /// Returns how many file descriptors a read-only guest may need: two for each segment, and for the directory.
     pub(super) fn descriptors_max(options: &Options) -> u64 {
         let sealed = options.open_segments_max.min(OPEN_SEGMENTS_MAX).get();
         // Add the active segment, and one that is being opened.
-        4 * (u64::from(sealed) + 2) + 2
+        2 * (u64::from(sealed) + 2) + 2
     }
 
-    fn open_log(&mut self, mode: Mode) -> Result<i32> {
+    fn open_params(&mut self, mode: Mode) -> Result<OpenParams> {
         let (ptr, len) = self.put(GUEST_PATH.as_bytes())?;
         // Clamp: the ABI takes an `i64`. The guest reads 0 as "use the default", but validated limits are never 0.
         let limit = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
@@ -246,7 +319,7 @@ impl Guest {
             read_only: mode == Mode::Read,
             durability: options.durability,
         };
-        let params = (
+        Ok((
             ptr,
             len,
             flags.encode() | Flags::limits(options),
@@ -254,12 +327,7 @@ impl Guest {
             limit(options.index_bytes_max),
             limit(options.record_bytes_max),
             options.initial_offset.0.cast_signed(),
-        );
-        let opened = self.scan(1, |exports| &exports.open, params)?;
-        match self.checked(opened.into())? {
-            1.. => Ok(opened),
-            _ => Err(returned("no handle for the log that it opened")),
-        }
+        ))
     }
 
     /// Appends all records or none, and returns the offset of the first. A `now_ms` of 0 means unknown. A synced
@@ -270,11 +338,7 @@ impl Guest {
         how: AppendOptions,
         now_ms: u64,
     ) -> Result<Offset> {
-        let promise = Promise {
-            durability: how.durability,
-            copied: how.copied,
-        };
-        let promise = promise.encode();
+        let promise = promise_of(how);
         if let Some(first) = self.append_verbatim(records, how, promise, now_ms)? {
             return Ok(first);
         }
@@ -295,12 +359,23 @@ impl Guest {
             let params = (self.handle, ptr, len, promise, expected);
             self.call(|exports| &exports.append_batch, params)?
         };
+        Ok(self.end_append(result, records.len() as u64, how)?.start)
+    }
+
+    /// Takes the result of an export that has appended `records` records, and returns their offsets.
+    #[inline]
+    fn end_append(
+        &mut self,
+        result: i64,
+        records: u64,
+        how: AppendOptions,
+    ) -> Result<Range<Offset>> {
         self.release_large_request()?;
         let first = self.offset(result)?;
-        if !records.is_empty() {
-            self.appended(first.plus(records.len() as u64), how.durability);
+        if records > 0 {
+            self.appended(first + records, how.durability);
         }
-        Ok(first)
+        Ok(first..first + records)
     }
 
     /// Appends a large batch as frames encoded by the host, which saves the guest from copying and checksumming.
@@ -409,8 +484,10 @@ impl Guest {
     pub(super) fn read(&mut self, offset: Offset) -> Result<Record> {
         let at = self.offset_arg(offset)?;
         let result = self.call(|exports| &exports.read, (self.handle, at))?;
-        let frame = Bytes::copy_from_slice(self.bytes(result)?);
-        let record = Record::from_frame(frame)
+        // The guest has verified the checksum, so check only what makes the record safe to use.
+        let mut frames = Frames::new(Bytes::copy_from_slice(self.bytes(result)?));
+        let record = frames.next().filter(|_| frames.is_empty());
+        let record = (record.unwrap_or(Err(Damaged::Length)))
             .map_err(|damaged| returned(format!("a damaged record: {damaged}")))?;
         if record.offset() != offset {
             let what = format!("record {} instead of record {offset}", record.offset());

@@ -5,7 +5,7 @@ use std::{
     path::Path,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
 
@@ -24,19 +24,26 @@ use super::{
     cursor::Closed,
     directory::GuestDir,
     group_commit::Ticket,
-    guest::{Fault, Guest, GuestOpener},
+    guest::{Contract, Fault, Guest, GuestOpener},
     memory::{MemoryShare, Reclaim},
     read_pool::ReadPool,
     store_reader::StoreReader,
-    timer::SyncTimer,
+    timer::Timer,
     turns::Turns,
 };
 use crate::{Error, ErrorKind, Mode, Result};
 
 pub(super) struct GuestLog {
-    timer: Option<SyncTimer>,
+    timer: Option<Timer>,
     pub(super) runner: Arc<Runner>,
     pub(super) store_reader: StoreReader,
+}
+
+/// An append that may still need its sync: see [`GuestLog::finish_append`].
+pub(super) struct PendingAppend<T = Range<Offset>> {
+    output: T,
+    ticket: Option<Ticket>,
+    has_rolled: bool,
 }
 
 /// Runs calls in the guest. Shared by the log and its sync timer.
@@ -62,6 +69,12 @@ pub(super) struct Runner {
     pub(super) owner: OwningProcess,
     /// How much the memory of all guests has grown. Not updated during long work, such as a compaction.
     pub(super) memory_bytes: AtomicU64,
+    /// Whether a segment has ended since retention was last enforced in full.
+    pub(super) is_retention_due: AtomicBool,
+    /// Whether [`Runner::close_but_read`] has ended.
+    pub(super) is_closed: AtomicBool,
+    /// Whether that was in a forked child, which leaves the files alone and so does not tell the guest.
+    pub(super) has_left: AtomicBool,
     /// The error that poisoned the guest's log.
     pub(super) poison: OnceLock<Error>,
     /// The error that broke the guest during background work. The next append returns it.
@@ -90,6 +103,9 @@ impl Opener for GuestOpener {
             young_ms: Mutex::default(),
             owner: OwningProcess::default(),
             memory_bytes: AtomicU64::default(),
+            is_retention_due: AtomicBool::default(),
+            is_closed: AtomicBool::default(),
+            has_left: AtomicBool::default(),
             poison: OnceLock::new(),
             unreported: Mutex::default(),
         });
@@ -103,7 +119,9 @@ impl Opener for GuestOpener {
         }
         let timer = options.sync_interval.map(|interval| {
             let runner = Arc::clone(&runner);
-            SyncTimer::new(interval, move || runner.report_later(runner.sync()))
+            Timer::new("proglog-sync", interval, move || {
+                runner.report_later(runner.sync())
+            })
         });
         Ok(GuestLog {
             timer,
@@ -118,12 +136,19 @@ impl GuestLog {
         self.runner.call(call)
     }
 
-    /// Runs `call`, which appends, and waits for the sync that it returns. Enforces retention if the append started a
-    /// new segment.
-    fn extend<T>(
+    /// Runs `call`, which appends, and waits for the sync that it returns.
+    pub(super) fn extend<T>(
         &self,
         call: impl FnOnce(&mut Guest) -> Result<(T, Option<Ticket>), Fault>,
     ) -> Result<T> {
+        self.finish_append(self.begin_extending(call)?)
+    }
+
+    #[inline]
+    fn begin_extending<T>(
+        &self,
+        call: impl FnOnce(&mut Guest) -> Result<(T, Option<Ticket>), Fault>,
+    ) -> Result<PendingAppend<T>> {
         let runner = &self.runner;
         let has_retention = runner.options.retention != Retention::new();
         if (self.timer.is_some() || has_retention)
@@ -132,17 +157,67 @@ impl GuestLog {
             return Err(error);
         }
         runner.check_age();
-        let names_made = runner.directory.names_made();
-        let (appended, ticket) = runner.change_quietly(call)?;
-        let has_rolled = runner.directory.names_made() != names_made;
-        match ticket {
-            Some(ticket) => runner.wait_for_sync(&ticket)?,
-            None => runner.opener.changes.note(),
+        let ((output, ticket), has_rolled) = runner.change_quietly(|guest| {
+            let names_made = runner.directory.names_made();
+            let appended = call(guest);
+            let has_rolled = runner.directory.names_made() != names_made;
+            if has_rolled {
+                runner.is_retention_due.store(true, Relaxed);
+            }
+            Ok((appended?, has_rolled))
+        })?;
+        if ticket.is_none() {
+            runner.opener.changes.note();
         }
-        if has_rolled {
-            runner.after_roll();
+        Ok(PendingAppend {
+            output,
+            ticket,
+            has_rolled,
+        })
+    }
+
+    /// Appends records with `append`, which also takes the time. Does not wait for their sync.
+    #[inline]
+    pub(super) fn begin_append(
+        &self,
+        records: &[NewRecord<'_>],
+        how: AppendOptions,
+        append: impl FnOnce(&mut Guest, &[NewRecord<'_>], AppendOptions, u64) -> Result<Offset, Fault>,
+    ) -> Result<PendingAppend> {
+        if records.first().is_some_and(|it| it.producer.is_some()) {
+            self.runner.find_producers()?;
         }
-        Ok(appended)
+        let appended_ms = &self.runner.appended_ms;
+        let before_ms = appended_ms.load(Relaxed);
+        let mut now_ms = self.runner.or_now(None).unwrap_or(0);
+        let pending = self.begin_extending(|guest| {
+            // Keep the times in order if another append has overtaken this one since it read the clock.
+            let latest_ms = appended_ms.load(Relaxed);
+            if latest_ms != before_ms {
+                now_ms = now_ms.max(latest_ms);
+            }
+            appended_ms.store(now_ms, Relaxed);
+            let (first, ticket) =
+                guest.with_ticket(how, |guest, how| append(guest, records, how, now_ms))?;
+            self.runner.claim_if(!records.is_empty());
+            Ok((first..first + records.len() as u64, ticket))
+        })?;
+        if !records.is_empty() {
+            self.sync_later(how.durability);
+        }
+        Ok(pending)
+    }
+
+    /// Waits for an append's sync. Enforces retention if the append has started a new segment.
+    #[inline]
+    pub(super) fn finish_append<T>(&self, pending: PendingAppend<T>) -> Result<T> {
+        if let Some(ticket) = &pending.ticket {
+            self.runner.wait_for_sync(ticket)?;
+        }
+        if pending.has_rolled {
+            self.runner.after_roll();
+        }
+        Ok(pending.output)
     }
 
     pub(super) fn append_frames(&self, frames: &Frames) -> Result<()> {
@@ -159,9 +234,10 @@ impl GuestLog {
         self.check_poisoned().is_ok() && lock(&self.runner.guest).is_some()
     }
 
-    fn sync_later(&self, durability: Durability) {
+    #[inline]
+    pub(super) fn sync_later(&self, durability: Option<Durability>) {
         if let Some(timer) = &self.timer
-            && durability != Durability::Synced
+            && durability.unwrap_or(self.runner.options.durability) != Durability::Synced
         {
             timer.arm();
         }
@@ -183,27 +259,7 @@ impl OpenLog for GuestLog {
     }
 
     fn append(&self, records: &[NewRecord<'_>], how: AppendOptions) -> Result<Range<Offset>> {
-        if records.first().is_some_and(|it| it.producer.is_some()) {
-            self.runner.find_producers()?;
-        }
-        let appended_ms = &self.runner.appended_ms;
-        let before_ms = appended_ms.load(Relaxed);
-        let mut now_ms = self.runner.or_now(None).unwrap_or(0);
-        let first = self.extend(|guest| {
-            // Keep the times in order if another append has overtaken this one since it read the clock.
-            let latest_ms = appended_ms.load(Relaxed);
-            if latest_ms != before_ms {
-                now_ms = now_ms.max(latest_ms);
-            }
-            appended_ms.store(now_ms, Relaxed);
-            let appended = guest.append(records, how, now_ms)?;
-            self.runner.claim_if(!records.is_empty());
-            Ok(appended)
-        })?;
-        if !records.is_empty() {
-            self.sync_later(how.durability.unwrap_or(self.runner.options.durability));
-        }
-        Ok(first..first.plus(records.len() as u64))
+        self.finish_append(self.begin_append(records, how, Guest::append_batch)?)
     }
 
     fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()> {
@@ -214,7 +270,7 @@ impl OpenLog for GuestLog {
             self.runner.claim_if(next > end);
             Ok(((), None))
         })?;
-        self.sync_later(self.runner.options.durability);
+        self.sync_later(None);
         Ok(())
     }
 
@@ -224,26 +280,20 @@ impl OpenLog for GuestLog {
     }
 
     fn check_poisoned(&self) -> Result<()> {
-        let runner = &*self.runner;
-        match (runner.poison.get(), runner.directory.sync_failure()) {
-            (Some(error), _) => Err(error.clone()),
-            // This failure outlives the guest, and would keep every replacement from starting.
-            (None, Some(e)) => Err(failed("sync directory", &runner.opener.directory, e)),
-            (None, None) => Ok(()),
-        }
+        self.runner.check_poisoned()
     }
 
     /// Closes the log cleanly, so that it can be reopened without recovery. If the previous guest broke, starts a new
     /// guest to do the closing.
     fn close(self) -> Result<()> {
         let Self { timer, runner, .. } = self;
+        drop(timer);
         if !runner.owner.is_current() {
-            // A forked child must not trim or unlock its parent's files, nor wait for a thread that the fork has lost.
-            std::mem::forget(timer);
+            // A forked child must not trim or unlock its parent's files.
             runner.directory.host().leave();
             return Ok(());
         }
-        drop(timer);
+        runner.enforce_if_due();
         // If the guest breaks here, its replacement does the closing.
         let end = runner.call(Guest::end).or_else(|_| runner.call(Guest::end));
         let closed = runner.close();
@@ -259,6 +309,16 @@ impl Runner {
     /// Returns `now_ms`, or else the clock's time. The clock is user code, so the caller must hold no lock.
     pub(super) fn or_now(&self, now_ms: Option<u64>) -> Option<u64> {
         now_ms.or_else(|| self.options.clock.now_ms())
+    }
+
+    #[inline]
+    pub(super) fn check_poisoned(&self) -> Result<()> {
+        match (self.poison.get(), self.directory.sync_failure()) {
+            (Some(error), _) => Err(error.clone()),
+            // This failure outlives the guest, and would keep every replacement from starting.
+            (None, Some(e)) => Err(failed("sync directory", &self.opener.directory, e)),
+            (None, None) => Ok(()),
+        }
     }
 
     /// Calls the guest, and replaces it if it breaks.
@@ -281,7 +341,7 @@ impl Runner {
             Err(Fault::Refused(error)) => Err(error),
             Err(Fault::Broken(reason)) => {
                 drop(guest);
-                let outcome = self.restart(&mut slot);
+                let outcome = self.restart(&mut slot, &reason);
                 let message = format!("the wasm module was discarded: {reason}. {outcome}");
                 return Err(Error::new(ErrorKind::Trapped, message));
             }
@@ -310,7 +370,7 @@ impl Runner {
 
     /// Makes a forked child the log's owner if its call has appended or removed records.
     #[inline]
-    fn claim_if(&self, has_written: bool) {
+    pub(super) fn claim_if(&self, has_written: bool) {
         if has_written {
             self.owner.claim();
         }
@@ -335,7 +395,7 @@ impl Runner {
     }
 
     /// Waits until all records are on stable storage.
-    fn sync(&self) -> Result<()> {
+    pub(super) fn sync(&self) -> Result<()> {
         self.wait_for_sync(&self.call(|guest| Ok(guest.sync_ticket()))?)
     }
 
@@ -400,6 +460,13 @@ impl Runner {
     fn start(&self) -> Result<(Box<Guest>, Option<Range<Offset>>), Fault> {
         let pool = Arc::clone(&self.read_pool);
         let reclaim: Reclaim = Box::new(move || pool.discard_all());
+        if self.only_reads_after_trap() {
+            let directory = self.directory.read_only();
+            let directory = directory.map_err(|e| {
+                Fault::Refused(failed("open directory", &self.opener.directory, &e))
+            })?;
+            return Ok((Box::new(self.open_guest(&directory, Some(reclaim))?), None));
+        }
         let mut guest = Box::new(self.open_guest(&self.directory, Some(reclaim))?);
         let mut gap = None;
         if let Some(end) = self.buffered_end()
@@ -422,6 +489,11 @@ impl Runner {
         Ok((guest, gap))
     }
 
+    /// Returns whether a trap has poisoned the log for good. A new guest then leaves recovery to the next open.
+    fn only_reads_after_trap(&self) -> bool {
+        self.opener.contract == Contract::Library && self.poison.get().is_some()
+    }
+
     /// Opens a guest for the [`ReadPool`], if there are enough memory and file descriptors.
     pub(super) fn open_reader(&self) -> Option<Guest> {
         self.open_guest(&self.directory.read_only().ok()?, None)
@@ -441,14 +513,18 @@ impl Runner {
         // A panic has discarded the previous guest.
         if self.guest.is_poisoned() {
             self.guest.clear_poison();
-            self.note_discarded();
+            self.note_discarded("a thread panicked");
         }
         Ok(self.start().map_err(Fault::into_start_error)?.0)
     }
 
     /// Replaces a broken guest, and describes the outcome.
-    fn restart(&self, slot: &mut Option<Box<Guest>>) -> String {
-        self.note_discarded();
+    fn restart(&self, slot: &mut Option<Box<Guest>>, reason: &str) -> String {
+        self.note_discarded(reason);
+        if self.only_reads_after_trap() {
+            let loss = self.possible_loss(self.buffered_end());
+            return format!("{loss}; open the log again before appending");
+        }
         match self.start().map_err(Fault::into_start_error) {
             Ok((guest, lost)) => {
                 *slot = Some(guest);
@@ -464,7 +540,12 @@ impl Runner {
         }
     }
 
-    fn note_discarded(&self) {
+    fn note_discarded(&self, reason: &str) {
+        if self.opener.contract == Contract::Library && self.directory.mode() == Mode::Write {
+            let cause = format!("the wasm module was discarded: {reason}");
+            let _ = self.poison.set(proglog::Error::Poisoned { cause }.into());
+            self.opener.changes.note();
+        }
         RESTARTS.fetch_add(1, Relaxed);
         self.opener.restarts.fetch_add(1, Relaxed);
         self.opener.removals.note();

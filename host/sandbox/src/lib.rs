@@ -1,16 +1,22 @@
-//! Runs a log in a wasm module under wasmtime: see [`WasmLog`].
+//! Runs a log in a wasm module under wasmtime.
+//!
+//! Start with [`sandboxed::Log`], which has the API of [`proglog::Log`]. [`WasmLog`] is the same sandbox as an
+//! [`Engine`] that reopens itself after a failure, as the server needs.
 
 #[cfg(feature = "test-guests")]
 mod call_counts;
 mod changes;
+mod closing;
 mod cursor;
 mod descriptors;
 mod directory;
 mod files;
 mod group_commit;
 mod guest;
+mod guest_file;
 mod guest_log;
 mod guest_stderr;
+mod lazy;
 mod long_work;
 mod memory;
 #[allow(
@@ -20,6 +26,7 @@ mod memory;
 mod module;
 mod read_pool;
 mod removals;
+pub mod sandboxed;
 mod scan;
 mod store_reader;
 mod subscription;
@@ -37,10 +44,7 @@ use std::{
     iter,
     ops::Range,
     path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -58,9 +62,8 @@ use proglog_engine::{
 #[doc(hidden)]
 pub use self::read_pool::disable_read_pools;
 use self::{
-    guest::{Fault, Guest, GuestOpener},
+    guest::{Contract, Fault, Guest, GuestOpener},
     guest_log::{GuestLog, Runner},
-    module::GuestModule,
     removals::Removals,
     scan::WasmScan,
     store_reader::StoreReader,
@@ -75,8 +78,8 @@ pub static RESTARTS: AtomicU64 = AtomicU64::new(0);
 /// no environment and no network, and its memory and time are limited.
 ///
 /// The log is `Send` and `Sync`. Threads that append at the same time share a sync, and other calls run during it.
-/// Threads that often wait for each other in [`Engine::read`] get read-only instances of their own. Otherwise calls run
-/// one at a time. On a writable log, long operations (compaction, redaction, removal of old segments, verification,
+/// On a writable log, threads that often wait for each other in [`Engine::read`] get read-only instances of their own.
+/// Otherwise calls run one at a time. On a writable log, long operations (compaction, redaction, removal of old segments, verification,
 /// producer search) run in steps, and other calls can run between the steps.
 ///
 /// A module that traps, returns
@@ -212,29 +215,11 @@ impl WasmLog {
         options: Options,
         limits: Limits,
     ) -> Result<Self> {
-        Self::check_options(&options)?;
-        let module = GuestModule::log().map_err(|e| Fault::Broken(e).into_start_error())?;
-        Self::open_module(module.clone(), directory, mode, options, limits)
+        let opener = GuestOpener::of_log(directory, &options, limits, Contract::Engine)?;
+        Self::open_with(opener, mode, options)
     }
 
-    fn open_module(
-        module: GuestModule,
-        directory: &Path,
-        mode: Mode,
-        options: Options,
-        limits: Limits,
-    ) -> Result<Self> {
-        let opener = GuestOpener {
-            module,
-            directory: proglog::FsBackend::anchored(directory),
-            limits,
-            restarts: Arc::default(),
-            removals: Arc::default(),
-            changes: Arc::default(),
-            closed: Arc::default(),
-            #[cfg(feature = "test-guests")]
-            call_counts: Arc::default(),
-        };
+    fn open_with(opener: GuestOpener, mode: Mode, options: Options) -> Result<Self> {
         Ok(Self {
             inner: Reopening::open(opener, mode, options)?,
             mode,
@@ -252,7 +237,7 @@ impl WasmLog {
     #[cfg(feature = "test-guests")]
     #[doc(hidden)]
     pub fn call_counter(&self) -> impl Fn() -> [u64; 2] + use<> {
-        let counts = Arc::clone(&self.inner.opener().call_counts);
+        let counts = std::sync::Arc::clone(&self.inner.opener().call_counts);
         move || counts.get()
     }
 
@@ -273,6 +258,14 @@ impl WasmLog {
             self.removals().note_truncation(end);
         }
         Ok(end)
+    }
+
+    /// Returns whether a [`sandboxed::Log`] is closed, and fails if it is poisoned. Either way it gets no more records.
+    fn has_ended(&self) -> Result<bool> {
+        match self.inner.opener().contract {
+            Contract::Engine => Ok(false),
+            Contract::Library => self.work(Runner::has_ended),
+        }
     }
 
     fn call<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
@@ -326,7 +319,9 @@ impl Engine for WasmLog {
             self.removals().note();
             guest.refresh()?;
             self.observe_end(guest).map(drop)
-        })
+        })?;
+        self.inner.opener().changes.note();
+        Ok(())
     }
 
     fn append_frames(&self, frames: Frames) -> Result<()> {

@@ -2,11 +2,12 @@
 
 use std::{
     ops::Range,
+    sync::atomic::Ordering::Relaxed,
     time::{Duration, Instant},
 };
 
 use proglog::{
-    Backend, Compacted, Compaction, LeftAloneReason, Offset, ProducerLast, Report, Retention,
+    Backend, Compacted, Compaction, Gap, LeftAloneReason, Offset, ProducerLast, Report, Retention,
     format::{STORE_SUFFIX, base_in_name},
 };
 use proglog_abi::Work;
@@ -114,13 +115,37 @@ impl Runner {
         let now_ms = self.or_now(None);
         self.in_background(|guest| {
             let retention = guest.retention_at(now_ms)?;
-            match self.bases().get(REMOVED_MAX) {
-                Some(&end) if guest.retained_from(&retention, now_ms)? > end => {
+            let (end, due) = (
+                self.bases().get(REMOVED_MAX).copied(),
+                &self.is_retention_due,
+            );
+            due.store(true, Relaxed);
+            match end {
+                Some(end) if guest.retained_from(&retention, now_ms)? > end => {
                     guest.truncate_before(end)
                 }
-                _ => guest.enforce_retention_with(&retention, now_ms),
+                _ => (guest.enforce_retention_with(&retention, now_ms))
+                    .map(|()| due.store(false, Relaxed)),
             }
         });
+    }
+
+    /// Removes what [`Runner::after_roll`] has left, before a close. An error matters only if it poisons the log.
+    pub(super) fn enforce_if_due(&self) {
+        if self.options.retention != Retention::new() && self.is_retention_due.swap(false, Relaxed)
+        {
+            // Sync first, so that a failed removal loses no record.
+            let _ = self.sync().and_then(|()| self.enforce_retention());
+        }
+    }
+
+    pub(super) fn apply_gaps(&self, gaps: &[Gap]) -> Result<u64> {
+        let _alone = lock(&self.turns.rewriting);
+        let removed = self.change(|guest| guest.apply_gaps(gaps))?;
+        if removed > 0 {
+            self.after_roll();
+        }
+        Ok(removed)
     }
 
     /// Ends the active segment if a new record would keep its first one from expiring in time, as the core does.
@@ -227,9 +252,9 @@ impl Runner {
         self.change(|guest| guest.producer_last(id))
     }
 
-    /// Loads the log's producers into the guest's cache, if needed. Skips a read-only log, which has no such cache.
+    /// Loads the log's producers into the guest's cache, if needed. Skips a log that takes no appends.
     pub(super) fn find_producers(&self) -> Result<()> {
-        if self.directory.mode() == Mode::Read || self.call(|guest| Ok(guest.knows_producers))? {
+        if self.check_open().is_err() || self.call(|guest| Ok(guest.knows_producers))? {
             return Ok(());
         }
         let _alone = lock(&self.turns.finding_producers);

@@ -1,11 +1,9 @@
 //! Loads the wasm module once per process.
 
-use std::sync::LazyLock;
-
 use proglog::system::AddressShare;
 use wasmtime::{Engine, InstancePre, Linker, Module};
 
-use super::{ticker::Ticker, wasi};
+use super::{lazy::TryLazy, ticker::Ticker, wasi};
 
 include!("wasm_config.rs");
 
@@ -21,9 +19,11 @@ pub(super) struct Runtime {
 
 impl Runtime {
     /// Returns the only runtime of the process, and starts it on the first call.
+    #[inline]
     pub(super) fn get() -> Result<&'static Self, String> {
-        static RUNTIME: LazyLock<anyhow::Result<Runtime>> = LazyLock::new(Runtime::start);
-        RUNTIME.as_ref().map_err(|e| format!("{e:#}"))
+        static RUNTIME: TryLazy<Runtime> =
+            TryLazy::new(|| Runtime::start().map_err(|e| format!("{e:#}")));
+        RUNTIME.get()
     }
 
     fn start() -> anyhow::Result<Self> {
@@ -38,14 +38,12 @@ impl Runtime {
     }
 }
 
-type Loaded = Result<InstancePre<wasi::State>, String>;
-
 /// A compiled guest that is ready to be instantiated. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct GuestModule {
     reserved: InstancePre<wasi::State>,
     /// The build for when address space is short. It is loaded only then.
-    checked: Option<&'static LazyLock<Loaded>>,
+    checked: Option<&'static TryLazy<InstancePre<wasi::State>>>,
 }
 
 impl GuestModule {
@@ -58,9 +56,9 @@ impl GuestModule {
                 unsafe { load(include_bytes!(concat!(env!("OUT_DIR"), "/", $name)), $bounds) }
             };
         }
-        static CHECKED: LazyLock<Loaded> =
-            LazyLock::new(|| load!("proglog-checked.cwasm", Bounds::Checked));
-        static MODULE: LazyLock<Result<GuestModule, String>> = LazyLock::new(|| {
+        static CHECKED: TryLazy<InstancePre<wasi::State>> =
+            TryLazy::new(|| load!("proglog-checked.cwasm", Bounds::Checked));
+        static MODULE: TryLazy<GuestModule> = TryLazy::new(|| {
             // Try the most optimized build first. wasmtime rejects any build that the processor cannot run. It also
             // rejects the empty placeholders that build.rs writes for skipped builds.
             let reserved = load!("proglog-v3.cwasm", Bounds::Reserved)
@@ -71,7 +69,7 @@ impl GuestModule {
                 checked: Some(&CHECKED),
             })
         });
-        MODULE.as_ref().map_err(Clone::clone)
+        MODULE.get()
     }
 
     /// Returns the build for one more guest, and the address space that the guest must hold while it lives.
@@ -80,7 +78,7 @@ impl GuestModule {
         let checked = self.checked.filter(|_| share.is_none());
         (
             checked
-                .and_then(|it| it.as_ref().ok())
+                .and_then(|it| it.get().ok())
                 .unwrap_or(&self.reserved),
             share,
         )
@@ -107,7 +105,7 @@ impl GuestModule {
 /// # Safety
 ///
 /// The bytes must come from wasmtime's compiler, because they contain machine code that will run.
-unsafe fn load(compiled: &[u8], bounds: Bounds) -> Loaded {
+unsafe fn load(compiled: &[u8], bounds: Bounds) -> Result<InstancePre<wasi::State>, String> {
     let runtime = Runtime::get()?;
     let engine = match bounds {
         Bounds::Reserved => &runtime.reserved,

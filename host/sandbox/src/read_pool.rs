@@ -2,7 +2,8 @@
 //!
 //! A log starts such a *reader* only after reads have spent a noticeable time waiting for its main guest. A reader
 //! returns only records that the main guest had already published, and only until something is removed. Everything
-//! else, including every error, is left to the main guest.
+//! else, including every error, is left to the main guest. Only a writable log learns of all removals, so no other has
+//! readers.
 
 use std::{
     cell::Cell,
@@ -16,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Offset, Record, system::MOVES_OPEN_FILES};
+use proglog::{Backend, Offset, Record, system::MOVES_OPEN_FILES};
 use proglog_engine::lock;
 
 use super::{
@@ -156,6 +157,10 @@ impl Runner {
             return None;
         }
         let removals = self.opener.removals.count();
+        // Unless this log holds the lock, a reader could find newer files than the main guest.
+        if self.directory.host().is_read_only() {
+            return None;
+        }
         let offsets = self.call(|guest| Ok(guest.lowest_offset()?..guest.end()?));
         let offsets = offsets.ok()?;
         let slots = self.read_pool.slots.get_or_init(|| {

@@ -13,7 +13,7 @@ use crate::{ErrorKind, Result};
 const TRUNCATIONS_MAX: u32 = 8;
 
 /// An iterator over the records of a [`WasmLog`]. The caller must stop at its end or its first error.
-pub(super) struct WasmScan<'a>(Cursor<'a>);
+pub(super) struct WasmScan<'a>(Cursor<&'a WasmLog>);
 
 impl<'a> WasmScan<'a> {
     /// Fails if the log is closed, or cannot be read at `from`.
@@ -42,7 +42,7 @@ impl Iterator for WasmScan<'_> {
 }
 
 /// Returns frames starting at the next record. The result is empty at the end of the log.
-fn read_on(guest: &mut Guest, next: &mut Offset, bytes: usize) -> Result<Frames, Fault> {
+pub(super) fn read_on(guest: &mut Guest, next: &mut Offset, bytes: usize) -> Result<Frames, Fault> {
     // The log may have been truncated since the last read. If so, continue at the new lowest offset, or stop if the
     // scan is past the new end. The number of attempts is limited, because a faulty guest might always report a
     // truncation.

@@ -1,6 +1,7 @@
 //! Implements subscriptions for the wasm engine. A writable log wakes them, and a read-only log is polled.
 
 use std::{
+    ops::Deref,
     sync::Arc,
     thread,
     time::{Duration, Instant},
@@ -21,9 +22,9 @@ const WAIT_MIN: Duration = Duration::from_millis(1);
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// A subscription that reads a [`WasmLog`] from a given offset and waits for new records.
-pub(super) struct WasmSubscription<'a> {
-    log: &'a WasmLog,
-    cursor: Cursor<'a>,
+pub(super) struct WasmSubscription<L> {
+    pub(super) log: L,
+    cursor: Cursor<L>,
     truncations: Arc<TruncationWatch>,
     /// How often the log had been reopened when this subscription last checked for truncations.
     generation: u64,
@@ -35,23 +36,23 @@ pub(super) struct WasmSubscription<'a> {
     due: Instant,
 }
 
-impl<'a> WasmSubscription<'a> {
-    pub(super) fn new(log: &'a WasmLog, from: Offset) -> Self {
+impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
+    pub(super) fn new(log: L, from: Offset) -> Self {
         let now = Instant::now();
         Self {
-            log,
-            cursor: Cursor::new(log, from),
+            cursor: Cursor::new(log.clone(), from),
             truncations: log.removals().watch(),
             generation: log.inner.generation(),
             ended: (log.inner.log()).is_err_and(|e| e.kind() == ErrorKind::Closed),
             truncated_to: None,
             found: now,
             due: now,
+            log,
         }
     }
 
     /// Returns the next record, if the log has it. Any error other than damage ends the subscription.
-    fn try_next(&mut self) -> Result<Next> {
+    pub(super) fn try_next(&mut self) -> Result<Next> {
         if self.ended {
             return Ok(Next::Ended);
         }
@@ -66,8 +67,11 @@ impl<'a> WasmSubscription<'a> {
     }
 
     fn next_from_log(&mut self) -> Result<Next> {
-        let (log, offset) = (self.log, self.cursor.offset());
+        let offset = self.cursor.offset();
+        // Ask before the read. If the log had ended by then, the read finds its last records.
+        let has_ended = self.log.has_ended();
         loop {
+            let log = &*self.log;
             let read = (self.cursor).fill(|guest, next, bytes| read_on(log, guest, next, bytes));
             // Check for truncation after the read, so as not to return a new record that reuses a truncated offset.
             let Some(next) = self.take_truncation() else {
@@ -81,7 +85,7 @@ impl<'a> WasmSubscription<'a> {
         }
         match self.cursor.take() {
             Some(record) => record.map(Next::Record),
-            None if self.cursor.is_closed() => Ok(Next::Ended),
+            None if self.cursor.is_closed() || has_ended? => Ok(Next::Ended),
             None => Ok(Next::NotYet),
         }
     }
@@ -95,8 +99,9 @@ impl<'a> WasmSubscription<'a> {
 
     /// Waits until the log's own writer has appended a record.
     fn wait_until(&mut self, deadline: Option<Instant>) -> Result<Next> {
+        let changes = Arc::clone(&self.log.inner.opener().changes);
         loop {
-            let changes = self.log.inner.opener().changes.watch();
+            let changes = changes.watch();
             let found = self.try_next();
             let left = deadline.map_or(Duration::MAX, |it| {
                 it.saturating_duration_since(Instant::now())
@@ -139,7 +144,7 @@ impl<'a> WasmSubscription<'a> {
     }
 }
 
-impl Subscription for WasmSubscription<'_> {
+impl<L: Deref<Target = WasmLog> + Clone> Subscription for WasmSubscription<L> {
     fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
         let found = self.try_next();
         if !matches!(found, Ok(Next::NotYet)) {
@@ -193,7 +198,7 @@ fn read_on(
 }
 
 /// Returns the offset after the damage that a read from `from` has found, possibly behind gaps.
-fn after_damage(guest: &mut Guest, mut from: Offset) -> Result<Offset, Fault> {
+pub(super) fn after_damage(guest: &mut Guest, mut from: Offset) -> Result<Offset, Fault> {
     for _ in 0..Guest::GAPS_SKIPPED_MAX {
         match guest.locate(from).map(|location| location.gap) {
             Ok(Some(gap)) => from = gap.next(),

@@ -1,13 +1,13 @@
 //! Tests with guests that behave well and guests that do not.
 
-use std::{collections::BTreeMap, fs, ops::Range, path::Path, time::Instant};
+use std::{collections::BTreeMap, fs, ops::Range, path::Path, sync::Arc, time::Instant};
 
 use proglog::{Clock, Compaction, Durability, GapCause, Header, Log, NewRecord, Record, Retention};
 use proglog_engine::lock;
 use tempfile::TempDir;
 
 use super::*;
-use crate::Engine;
+use crate::{Engine, module::GuestModule};
 
 fn directory() -> TempDir {
     tempfile::tempdir().unwrap()
@@ -58,6 +58,19 @@ fn open_guest(module: GuestModule, directory: &Path) -> WasmLog {
     let options = Options::new();
     let limits = Limits::of(&options);
     WasmLog::open_module(module, directory, Mode::Write, options, limits).unwrap()
+}
+
+impl WasmLog {
+    fn open_module(
+        module: GuestModule,
+        directory: &Path,
+        mode: Mode,
+        options: Options,
+        limits: Limits,
+    ) -> Result<Self> {
+        let opener = GuestOpener::new(module, directory, limits, Contract::Engine);
+        Self::open_with(opener, mode, options)
+    }
 }
 
 /// Only for tests of the time limit, because a busy machine can delay any call for this long.

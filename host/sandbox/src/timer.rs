@@ -1,7 +1,7 @@
-//! Implements [`Options::sync_interval`](proglog::Options::sync_interval) for a guest, which has no clock.
+//! Runs background work for a guest, which has neither a clock nor threads.
 
 use std::{
-    io,
+    io, mem,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering::SeqCst},
@@ -11,64 +11,102 @@ use std::{
     time::Duration,
 };
 
+use proglog::system::OwningProcess;
 use proglog_engine::lock;
 
-/// A timer that syncs the log once a fixed interval has passed since the timer was armed. Its thread starts on first
-/// use. Dropping the timer waits for any sync in progress.
-pub(super) struct SyncTimer {
+/// Runs a task once a fixed interval has passed since the timer was armed. Its thread starts on first use, and again in
+/// a forked child. Dropping the timer waits for a running task.
+pub(super) struct Timer {
+    name: &'static str,
     interval: Duration,
-    sync: Arc<dyn Fn() + Send + Sync>,
+    repeats: bool,
+    task: Arc<dyn Fn() + Send + Sync>,
     is_armed: Arc<AtomicBool>,
     /// The timer thread and its channel. Each message starts one interval. The thread exits when the sender is dropped.
     thread: Mutex<Option<(Sender<()>, JoinHandle<()>)>>,
+    /// The process in which the thread runs.
+    process: OwningProcess,
 }
 
-impl SyncTimer {
-    pub(super) fn new(interval: Duration, sync: impl Fn() + Send + Sync + 'static) -> Self {
+impl Timer {
+    pub(super) fn new(
+        name: &'static str,
+        interval: Duration,
+        task: impl Fn() + Send + Sync + 'static,
+    ) -> Self {
         Self {
+            name,
             interval,
-            sync: Arc::new(sync),
+            repeats: false,
+            task: Arc::new(task),
             is_armed: Arc::default(),
             thread: Mutex::default(),
+            process: OwningProcess::default(),
         }
     }
 
-    /// Starts the interval, unless the timer is already armed. Syncs at once if no thread can be started.
+    /// Makes the timer stay armed, so that it runs its task after each interval.
+    pub(super) fn repeating(mut self) -> Self {
+        self.repeats = true;
+        self
+    }
+
+    /// Starts the interval, unless the timer is already armed. Runs the task at once if no thread can be started.
+    #[inline]
     pub(super) fn arm(&self) {
-        if self.is_armed.swap(true, SeqCst) {
-            return;
+        if !self.is_armed.swap(true, SeqCst) || !self.process.is_current() {
+            self.start();
         }
+    }
+
+    fn start(&self) {
         let mut thread = lock(&self.thread);
+        if !self.process.is_current() {
+            mem::forget(thread.take());
+            self.process.claim();
+        }
         *thread = thread.take().or_else(|| self.spawn().ok());
         if thread.as_ref().is_none_or(|(arm, _)| arm.send(()).is_err()) {
             self.is_armed.store(false, SeqCst);
-            (self.sync)();
+            drop(thread);
+            (self.task)();
         }
     }
 
     fn spawn(&self) -> io::Result<(Sender<()>, JoinHandle<()>)> {
         let (arm, armed) = mpsc::channel();
-        let (interval, sync, is_armed) = (self.interval, self.sync.clone(), self.is_armed.clone());
+        let (interval, repeats) = (self.interval, self.repeats);
+        let (task, is_armed) = (Arc::clone(&self.task), Arc::clone(&self.is_armed));
         let run = move || {
-            while armed.recv().is_ok()
-                && armed.recv_timeout(interval) == Err(RecvTimeoutError::Timeout)
+            let mut has_run = false;
+            while (repeats && has_run || armed.recv().is_ok())
+                && armed.recv_timeout(interval) != Err(RecvTimeoutError::Disconnected)
             {
-                // Disarm first: records appended during the sync need another sync.
-                is_armed.store(false, SeqCst);
-                sync();
+                // Disarm first: work that arrives during the task needs another run.
+                is_armed.swap(repeats, SeqCst);
+                task();
+                has_run = true;
             }
         };
-        let thread = thread::Builder::new().name("proglog-sync".to_owned());
+        let thread = thread::Builder::new().name(self.name.to_owned());
         Ok((arm, thread.spawn(run)?))
     }
 }
 
-impl Drop for SyncTimer {
+impl Drop for Timer {
     fn drop(&mut self) {
-        if let Some((arm, thread)) = lock(&self.thread).take() {
+        let thread = lock(&self.thread).take();
+        if !self.process.is_current() {
+            // The fork has lost the thread.
+            return mem::forget(thread);
+        }
+        if let Some((arm, thread)) = thread {
             drop(arm);
-            // Ignore a panic in the thread: its only effect is that the guest was discarded.
-            let _ = thread.join();
+            // The task may have woken a future that drops the log.
+            if thread.thread().id() != thread::current().id() {
+                // Ignore a panic in the thread: its only effect is that the guest was discarded.
+                let _ = thread.join();
+            }
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::{
     ops::Range,
     sync::{
-        Arc, LazyLock, Weak,
+        Arc, Weak,
         mpsc::{self, SyncSender},
     },
     thread,
@@ -14,6 +14,8 @@ use std::{
 };
 
 use proglog::{BackendFile, FsFile};
+
+use super::lazy::TryLazy;
 
 /// Write-back ends at multiples of this, so that it never takes a page that the guest is still filling.
 const STEP_BYTES: u64 = 256 << 10;
@@ -26,7 +28,7 @@ const GATHERED_BYTES_MIN: u64 = 4 << 20;
 const BURST: Duration = Duration::from_millis(100);
 
 /// Takes the files to sync. One thread serves all guests.
-static SYNCER: LazyLock<SyncSender<Weak<FsFile>>> = LazyLock::new(|| {
+static SYNCER: TryLazy<SyncSender<Weak<FsFile>>> = TryLazy::new(|| {
     let (sender, files) = mpsc::sync_channel::<Weak<FsFile>>(1);
     let run = move || {
         for file in files {
@@ -36,9 +38,8 @@ static SYNCER: LazyLock<SyncSender<Weak<FsFile>>> = LazyLock::new(|| {
             }
         }
     };
-    // Ignore errors: without the thread, the guest's syncs do all the work.
-    let _ = (thread::Builder::new().name("proglog-syncer".to_owned())).spawn(run);
-    sender
+    let thread = thread::Builder::new().name("proglog-syncer".to_owned());
+    thread.spawn(run).map(|_| sender).map_err(|e| e.to_string())
 });
 
 /// Tracks a file's writes since the guest's last sync.
@@ -71,12 +72,13 @@ impl WriteBack {
         if !super::system::TELLS_EACH_OPEN_FILE {
             return;
         }
+        let is_taken = |syncer: &SyncSender<_>| syncer.try_send(Arc::downgrade(file)).is_ok();
         match self.add(bytes, Instant::now) {
             Some(Action::Begin(bytes)) => file.begin_sync(bytes),
-            Some(Action::Sync) if SYNCER.try_send(Arc::downgrade(file)).is_ok() => {
+            Some(Action::Sync) if SYNCER.get().is_ok_and(is_taken) => {
                 self.gathered = None;
             }
-            // If the thread is busy, the next step asks again.
+            // If the thread is busy or cannot be started, the next step asks again.
             _ => {}
         }
     }

@@ -7,7 +7,10 @@ use std::{cell::Cell, fs, iter, path::Path, sync::Mutex, time::Duration};
 use proglog::{Durability, GapCause, Log, MemoryBackend, NewRecord, Next, Offset, Options};
 use proglog_engine::{lock, native::NativeLog};
 use proglog_sandbox::{Engine, ErrorKind, Mode, Result, WasmLog};
-use rustix::process::{Resource, getrlimit, setrlimit};
+use rustix::{
+    io::Errno,
+    process::{Resource, getrlimit, setrlimit},
+};
 use tempfile::tempdir;
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
@@ -20,15 +23,16 @@ thread_local! {
     static SYNCS: Cell<u32> = const { Cell::new(0) };
     static FAILING: Cell<Option<u32>> = const { Cell::new(None) };
     static NEXT_WRITE_FAILS: Cell<bool> = const { Cell::new(false) };
+    static NEXT_TRUNCATION_ERROR: Cell<Option<Errno>> = const { Cell::new(None) };
 }
 
 #[allow(unsafe_code, reason = "sets the C library's `errno`")]
-fn fail_with_io_error() -> i8 {
+fn fail_with(error: Errno) -> i8 {
     unsafe extern "C" {
         safe fn __errno_location() -> *mut i32;
     }
     // SAFETY: the C library returns a valid pointer to this thread's `errno`.
-    unsafe { *__errno_location() = rustix::io::Errno::IO.raw_os_error() };
+    unsafe { *__errno_location() = error.raw_os_error() };
     -1
 }
 
@@ -39,7 +43,7 @@ unsafe extern "C" fn pwrite64(fd: i32, bytes: *const u8, len: usize, at: i64) ->
         fn __pwrite64(fd: i32, bytes: *const u8, len: usize, at: i64) -> isize;
     }
     if NEXT_WRITE_FAILS.take() {
-        return fail_with_io_error().into();
+        return fail_with(Errno::IO).into();
     }
     // SAFETY: this is the replaced function, with the caller's arguments.
     unsafe { __pwrite64(fd, bytes, len, at) }
@@ -50,9 +54,20 @@ unsafe extern "C" fn pwrite64(fd: i32, bytes: *const u8, len: usize, at: i64) ->
 extern "C" fn fsync(fd: i32) -> i32 {
     let is_directory = Path::new(&format!("/proc/self/fd/{fd}")).is_dir();
     if is_directory && FAILING.get() == Some(SYNCS.replace(SYNCS.get() + 1)) {
-        return fail_with_io_error().into();
+        return fail_with(Errno::IO).into();
     }
     0
+}
+
+#[allow(unsafe_code, reason = "replaces a function of the C library")]
+#[unsafe(no_mangle)]
+extern "C" fn ftruncate64(fd: i32, bytes: i64) -> i32 {
+    // SAFETY: the caller keeps its descriptor open during the call.
+    let file = unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) };
+    // rustix makes the system call without the C library.
+    let truncate = || rustix::fs::ftruncate(file, bytes.cast_unsigned()).err();
+    let error = NEXT_TRUNCATION_ERROR.take().or_else(truncate);
+    error.map_or(0, |error| fail_with(error).into())
 }
 
 /// Runs `work`, and fails its directory sync with this number. Returns `None` if `work` makes fewer syncs.
@@ -339,5 +354,37 @@ fn a_scan_does_not_continue_in_a_failed_log_whose_successor_is_closed() -> Outco
             "{found:?}"
         );
     }
+    Ok(())
+}
+
+#[test]
+fn no_error_of_a_file_becomes_a_trap() -> Outcome {
+    let _alone = lock(&ALONE);
+    for errno in [Errno::ROFS, Errno::STALE, Errno::TXTBSY, Errno::UCLEAN] {
+        let directory = tempdir()?;
+        let log = WasmLog::open(&directory, Mode::Write, Options::new())?;
+        // After some syncs the log preallocates space, which closing cuts off.
+        (0..20).try_for_each(|_| log.append("synced").map(drop))?;
+        NEXT_TRUNCATION_ERROR.set(Some(errno));
+        let error = Box::new(log).close().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Io, "{error}");
+    }
+    Ok(())
+}
+
+#[test]
+fn each_open_file_takes_one_descriptor() -> Outcome {
+    let (_alone, directory) = (lock(&ALONE), tempdir()?);
+    let options = segments_of(1).durability(Durability::Written);
+    let log = WasmLog::open(&directory, Mode::Write, options)?;
+    (0..50).try_for_each(|_| log.append("a").map(drop))?;
+    log.sync()?;
+    assert_eq!(log.scan(Offset(0)).count(), 50);
+    let targets =
+        fs::read_dir("/proc/self/fd")?.filter_map(|it| fs::read_link(it.ok()?.path()).ok());
+    let path = directory.path().canonicalize()?;
+    let files = targets.filter(|it| it.parent() == Some(&path)).count();
+    // 32 sealed segments and the active one, with two files each.
+    assert!((34..=66).contains(&files), "{files}");
     Ok(())
 }

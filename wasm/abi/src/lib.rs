@@ -6,12 +6,16 @@
 //! The crate `proglog-wasm` implements the functions. A host needs only this crate to call them.
 
 mod entry;
+mod error_fields;
 
 use std::{io, num::NonZero};
 
 use proglog::{Durability, Error, Gap, GapCause, Location, Offset, Options};
 
-pub use self::entry::{Entry, decode_entries, entries, entry_bytes, put_entry, times};
+pub use self::{
+    entry::{Entry, decode_entries, entries, entry_bytes, put_entry, times},
+    error_fields::ErrorFields,
+};
 
 /// The version of this interface, which `abi_version` returns.
 pub const VERSION: i32 = 3;

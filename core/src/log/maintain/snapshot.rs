@@ -85,15 +85,21 @@ impl Log<FsBackend> {
             self.sync()?;
         }
         let source = self.shared.directory.backend().directory();
-        let copy = Unfinished::begin(source, directory)?;
-        let offsets = Unfinished::copy_log(source, copy.path())?;
-        Unfinished::complete_log(source, copy.path(), true)?;
-        copy.finish()?;
-        Ok(offsets)
+        Unfinished::snapshot(source, directory.as_ref())
     }
 }
 
 impl Unfinished {
+    /// Copies the log in `source` like [`Log::snapshot`], but without the records that its writer has only buffered.
+    #[doc(hidden)]
+    pub fn snapshot(source: &Path, directory: &Path) -> Result<Range<Offset>> {
+        let copy = Self::begin(source, directory)?;
+        let offsets = Self::copy_log(source, copy.path())?;
+        Self::complete_log(source, copy.path(), true)?;
+        copy.finish()?;
+        Ok(offsets)
+    }
+
     /// Copies the log in `source` like [`Log::snapshot`], replacing any log in `directory`. `directory` must be an
     /// [`Unfinished::path`] or a subdirectory of its `streams` directory. Syncs nothing, so that many logs can share
     /// one sync: see [`Unfinished::complete_log`].

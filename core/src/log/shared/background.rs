@@ -248,12 +248,12 @@ impl<T> Drop for PanicGuard<'_, T> {
             let cause = "a thread panicked while doing background work";
             log.status.poison_with(cause.to_owned());
             worker.lock().is_stopped = true;
-            log.awaited.abandon();
+            log.awaited.queue.abandon();
         }
     }
 }
 
 /// Returns how often to search for expired segments.
-fn retention_interval(age_max: Duration) -> Duration {
+pub fn retention_interval(age_max: Duration) -> Duration {
     (age_max / 8).clamp(Duration::from_secs(1), Duration::from_secs(60))
 }

@@ -125,11 +125,12 @@ pub(super) fn check_start<B: Backend>(log: &Log<B>, from: Offset) -> Result<()> 
     }
 }
 
-fn fallible<L, T>(log: &L, call: impl FnOnce(&L) -> proglog::Result<T>) -> Result<T> {
+/// Converts the error of a call, for [`forward!`].
+pub fn fallible<L, T>(log: &L, call: impl FnOnce(&L) -> proglog::Result<T>) -> Result<T> {
     Ok(call(log)?)
 }
 
-#[expect(clippy::unnecessary_wraps, reason = "`forward!` returns the result")]
-fn infallible<L, T>(log: &L, call: impl FnOnce(&L) -> T) -> Result<T> {
+/// Wraps the result of a call that cannot fail, for [`forward!`].
+pub fn infallible<L, T>(log: &L, call: impl FnOnce(&L) -> T) -> Result<T> {
     Ok(call(log))
 }

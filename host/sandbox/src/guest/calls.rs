@@ -1,7 +1,7 @@
 //! Calls the module's exports, checks their results, and passes bytes through the module's memory.
 
 use proglog::Offset;
-use proglog_abi::{self as abi, Conflict, Span, Status};
+use proglog_abi::{self as abi, Conflict, ErrorFields, Span, Status};
 use serde::de::DeserializeOwned;
 use wasmtime::{Instance, Store, Trap, TypedFunc, WasmParams, WasmResults};
 
@@ -104,7 +104,28 @@ impl Guest {
             _ => None,
         };
         let error = Error::new(status.into(), message).with_conflict(conflict);
-        Err(Fault::Refused(error))
+        let fields = self.has_error_fields.then(|| self.last_error_fields());
+        Err(Fault::Refused(
+            error.with_fields(fields.transpose()?.flatten()),
+        ))
+    }
+
+    fn last_error_fields(&mut self) -> Result<Option<ErrorFields>> {
+        let packed = self.call(|exports| &exports.last_error_fields, ())?;
+        let json = self
+            .packed_bytes(packed)
+            .filter(|it| it.len() <= MESSAGE_BYTES_MAX);
+        let fields = json.and_then(|json| serde_json::from_slice(json).ok());
+        let mut fields = fields.ok_or_else(|| returned("an error's fields that cannot be read"))?;
+        let texts = match &mut fields {
+            Some(ErrorFields::Io { file, message, .. }) => vec![file, message],
+            Some(ErrorFields::Poisoned { cause }) => vec![cause],
+            _ => Vec::new(),
+        };
+        for text in texts {
+            *text = self.with_real_path(text);
+        }
+        Ok(fields)
     }
 
     fn packed_bytes(&self, packed: i64) -> Option<&[u8]> {
@@ -155,12 +176,22 @@ impl Guest {
 
     /// Returns a buffer of `bytes` bytes in the guest's memory.
     pub(super) fn request(&mut self, bytes: u64) -> Result<Span> {
-        let too_large = |why: String| Fault::Refused(Error::new(ErrorKind::TooLarge, why));
+        let too_large = |bytes_max, advice: &str, why: String| {
+            let (what, advice) = ("a batch".to_owned(), advice.to_owned());
+            let fields = ErrorFields::TooLarge {
+                what,
+                bytes,
+                bytes_max,
+                advice,
+            };
+            Fault::Refused(Error::new(ErrorKind::TooLarge, why).with_fields(Some(fields)))
+        };
         let Ok(len @ ..=abi::BUFFER_BYTES_MAX) = u32::try_from(bytes) else {
-            return Err(too_large(format!(
-                "a request of {bytes} bytes exceeds the wasm engine's limit of {}; append fewer records at a time",
-                abi::BUFFER_BYTES_MAX
-            )));
+            let (bytes_max, advice) = (abi::BUFFER_BYTES_MAX, "; append fewer records at a time");
+            let why = format!(
+                "a request of {bytes} bytes exceeds the wasm engine's limit of {bytes_max}{advice}"
+            );
+            return Err(too_large(bytes_max.into(), advice, why));
         };
         if self.request.len < len {
             self.release_request()?;
@@ -169,10 +200,12 @@ impl Guest {
             let params = grown.cast_signed();
             let ptr = self.call(|exports| &exports.alloc, params)?.cast_unsigned();
             if ptr == 0 {
-                return Err(too_large(format!(
-                    "the wasm module cannot allocate {bytes} bytes: its memory limit is {} bytes",
-                    self.limits.memory_bytes_max
-                )));
+                let limit = self.limits.memory_bytes_max;
+                let why = format!(
+                    "the wasm module cannot allocate {bytes} bytes: its memory limit is {limit} bytes"
+                );
+                let advice = " with its present memory; raise Limits::memory_bytes_max";
+                return Err(too_large(u64::from(grown / 2), advice, why));
             }
             let request = Span { ptr, len: grown };
             self.span_mut(request)?;
@@ -207,6 +240,8 @@ impl Guest {
     }
 }
 
+pub(super) type OpenParams = (i32, i32, i32, i64, i64, i64, i64);
+
 macro_rules! exports {
     ($($name:ident: $params:ty => $result:ty,)*) => {
         /// The functions that a guest exports. They are described in [`proglog_abi`].
@@ -228,7 +263,7 @@ exports! {
     abi_version: () => i32,
     alloc: i32 => i32,
     dealloc: (i32, i32) => i32,
-    open: (i32, i32, i32, i64, i64, i64, i64) => i32,
+    open: OpenParams => i32,
     append: (i32, i32, i32, i64, i32, i64) => i64,
     append_batch: (i32, i32, i32, i32, i64) => i64,
     append_verbatim: (i32, i32, i32, i32) => i32,
@@ -260,4 +295,12 @@ exports! {
     segments: i32 => i64,
     last_error: () => i64,
     last_conflict: () => i64,
+    last_error_fields: () => i64,
+    append_awaited: (i32, i32, i32, i32, i64) => i64,
+    append_drafts: (i32, i32, i32, i32, i64) => i64,
+    apply_gaps: (i32, i32, i32) => i64,
+    read_unchecked: (i32, i64, i32) => i64,
+    reserve: (i32, i64) => i32,
+    stop_writing: i32 => i32,
+    repair: OpenParams => i64,
 }

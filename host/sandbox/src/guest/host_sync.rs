@@ -1,29 +1,40 @@
 //! The calls before and after a sync that the host makes without the guest's lock.
 
-use proglog::{AppendOptions, Durability, NewRecord, Offset};
+use proglog::{AppendOptions, Durability, Offset};
 
 use super::{Fault, Guest, Result, returned};
 use crate::{files::StoreSync, group_commit::Ticket};
 
 impl Guest {
     /// Like [`Guest::append_batch`], but also returns the sync for which the append must wait, if any.
+    #[cfg(test)]
     pub(crate) fn append(
         &mut self,
-        records: &[NewRecord<'_>],
-        mut how: AppendOptions,
+        records: &[proglog::NewRecord<'_>],
+        how: AppendOptions,
         now_ms: u64,
     ) -> Result<(Offset, Option<Ticket>)> {
+        self.with_ticket(how, |guest, how| guest.append_batch(records, how, now_ms))
+    }
+
+    /// Runs `append`, and also returns the sync for which it must wait, if any.
+    #[inline]
+    pub(crate) fn with_ticket<T>(
+        &mut self,
+        mut how: AppendOptions,
+        append: impl FnOnce(&mut Self, AppendOptions) -> Result<T>,
+    ) -> Result<(T, Option<Ticket>)> {
         let is_synced = how.durability.unwrap_or(self.options.durability) == Durability::Synced;
         // Publishing these records would also reveal earlier ones that wait for their sync. So wait with those.
         let waits = is_synced || self.hidden_until.as_ref().is_some_and(|it| !it.is_done());
         if waits {
             how.durability = Some(Durability::Synced);
         }
-        let first = self.append_batch(records, how, now_ms)?;
+        let appended = append(self, how)?;
         if is_synced {
             self.hidden_until = Some(self.sync_ticket());
         }
-        Ok((first, waits.then(|| self.sync_ticket())))
+        Ok((appended, waits.then(|| self.sync_ticket())))
     }
 
     /// Has the guest itself sync the records that wait for a sync, before a call that might reveal them.
@@ -47,6 +58,9 @@ impl Guest {
     pub(crate) fn begin_sync(&mut self, ticket: &Ticket) -> Result<Option<StoreSync>> {
         self.check_ticket(ticket)?;
         self.commit.count_begun();
+        if self.has_stopped {
+            return Ok(None);
+        }
         let result = self.call(|exports| &exports.begin_sync, self.handle)?;
         let base = self.offset(result)?.0.checked_sub(1).map(Offset);
         self.syncing_end = self.buffered_end;
@@ -63,6 +77,9 @@ impl Guest {
     /// Tells the guest the outcome of the store's sync.
     pub(crate) fn end_sync(&mut self, ticket: &Ticket, errno: i32) -> Result<()> {
         self.check_ticket(ticket)?;
+        if self.has_stopped {
+            return Ok(());
+        }
         self.done(|exports| &exports.end_sync, (self.handle, errno))?;
         // Records that were buffered during the sync can still be lost.
         if self.buffered_end == self.syncing_end {

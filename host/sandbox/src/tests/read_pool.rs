@@ -63,14 +63,11 @@ fn a_reader_works_while_the_main_guest_is_busy() {
     let directory = directory();
     let log = Arc::new(writer(&directory, segments_of_two()));
     put(&*log, &["a", "b", "c"]);
-    let read_only = WasmLog::open(&directory, Mode::Read, Options::new()).unwrap();
-    for log in [&log, &Arc::new(read_only)] {
-        start_reader(log).unwrap();
-        let runner = runner(log);
-        let _busy = lock(&runner.guest);
-        let read = |log: &WasmLog| [0, 1, 2].map(|it| log.read(Offset(it)).unwrap().value()[0]);
-        assert_eq!(&join(spawn(log, read)), b"abc");
-    }
+    start_reader(&log).unwrap();
+    let runner = runner(&log);
+    let _busy = lock(&runner.guest);
+    let read = |log: &WasmLog| [0, 1, 2].map(|it| log.read(Offset(it)).unwrap().value()[0]);
+    assert_eq!(&join(spawn(&log, read)), b"abc");
 }
 
 #[test]
@@ -218,19 +215,15 @@ fn a_reader_cannot_grow_beyond_the_limit_of_its_log() {
 }
 
 #[test]
-fn the_readers_of_a_read_only_log_follow_its_refreshes() {
+fn a_read_only_log_starts_no_reader_that_could_show_a_later_state() {
     let directory = directory();
-    let source = writer(&directory, segments_of_two());
-    put(&source, &["secret", "b", "c"]);
+    let source = writer(&directory, Options::new());
+    put(&source, &["a", "old"]);
     let log = WasmLog::open(&directory, Mode::Read, Options::new()).unwrap();
-    source.append("later").unwrap();
-    start_reader(&log).unwrap();
-    assert_eq!(pooled(&log, 3), None);
-    assert_eq!(pooled(&log, 0).unwrap(), "secret");
-    source.redact(Offset(0)).unwrap();
+    source.truncate_after(Offset(0)).unwrap();
+    source.append("new").unwrap();
+    assert_eq!(start_reader(&log), None);
+    assert_eq!(log.read(Offset(1)).unwrap().value(), b"old");
     log.refresh().unwrap();
-    assert_eq!(log.read(Offset(0)).unwrap_err().kind(), ErrorKind::Gap);
-    start_reader(&log).unwrap();
-    assert_eq!(pooled(&log, 0), None);
-    assert_eq!(pooled(&log, 3).unwrap(), "later");
+    assert_eq!(log.read(Offset(1)).unwrap().value(), b"new");
 }

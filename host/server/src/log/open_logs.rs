@@ -24,8 +24,8 @@ use crate::{
     metrics::METRICS,
 };
 
-/// The file descriptors reserved for each open log. A sandbox needs the most: four each for its directory, the active
-/// segment and one sealed segment, and two for a new segment or a metadata file.
+/// The file descriptors reserved for each open log. A sandbox needs the most: four for its directory, two each for the
+/// active segment and one sealed segment, and the rest for new segments and metadata files.
 pub(super) const DESCRIPTORS: usize = 14;
 /// The file descriptors reserved for a log that is opened read-only.
 pub(super) const READING_DESCRIPTORS: usize = 10;

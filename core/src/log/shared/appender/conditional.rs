@@ -203,6 +203,26 @@ impl<B: Backend> Appender<B> {
     }
 }
 
+#[cfg(not(target_family = "wasm"))]
+impl<B: Backend> crate::embed::AppendTarget for Appender<B> {
+    type Pending = PendingAppend<B>;
+
+    fn begin(&self, records: &[NewRecord<'_>], options: AppendOptions) -> Result<Self::Pending> {
+        use crate::log::shared::producer_table::AWAITED_BATCHES_MAX;
+        Ok(self.begin_append(records, options, AWAITED_BATCHES_MAX)?)
+    }
+
+    fn finish(&self, pending: Self::Pending) -> Result<Range<Offset>> {
+        Ok(self.finish_append(pending)?)
+    }
+
+    fn refusal(&self, source: std::io::Error) -> Error {
+        let refused = || Error::io("append to", self.directory.backend().name(), source);
+        let poisoned = self.status.check_poisoned().err();
+        poisoned.unwrap_or_else(refused).into()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use crate::{Durability, Error, Log, MemoryBackend, Options};

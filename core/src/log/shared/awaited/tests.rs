@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use fastrand::Rng;
 
-use super::{Outcome, Queued, lock};
+use super::{Outcome, Queued};
 use crate::{
     AppendOptions, Clock, Durability, Fault, FaultBackend, Log, NewRecord, Offset, Options, Result,
+    sync::lock,
 };
 
 const STEPS: u8 = 16;
@@ -35,7 +36,7 @@ impl Model {
             0..7 => {
                 let outcome = Arc::default();
                 let append = Queued::new(&[NewRecord::new(&value)], durability.into(), &outcome);
-                log.shared.awaited.push(append);
+                log.shared.awaited.queue.push(append);
                 self.awaited.push((outcome, next, durability));
                 self.values.push(value);
             }

@@ -1,0 +1,103 @@
+//! Closes a [`sandboxed::Log`](crate::sandboxed::Log), whose other clones can still read afterwards.
+
+use std::sync::atomic::Ordering::SeqCst;
+
+use proglog::{Backend, FsBackend, system::MOVES_OPEN_FILES};
+use proglog_engine::lock;
+
+use super::{guest::Guest, guest_log::Runner};
+use crate::{Mode, Result};
+
+impl Runner {
+    /// Fails if the log takes no changes for a reason that the guest may not know. It reports all others itself.
+    #[inline]
+    pub(super) fn check_host_state(&self) -> Result<()> {
+        self.check_poisoned().map_err(|e| e.as_poison())?;
+        match self.has_left.load(SeqCst) {
+            true => Err(proglog::Error::Closed.into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Fails unless the log takes changes.
+    pub(super) fn check_open(&self) -> Result<()> {
+        if self.directory.mode() == Mode::Read {
+            return Err(proglog::Error::ReadOnly.into());
+        }
+        self.check_poisoned().map_err(|e| e.as_poison())?;
+        match self.is_closed.load(SeqCst) {
+            true => Err(proglog::Error::Closed.into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether the log is closed. Fails if it is open but poisoned.
+    pub(super) fn has_ended(&self) -> Result<bool> {
+        let is_closed = self.is_closed.load(SeqCst);
+        if !is_closed {
+            self.check_poisoned().map_err(|e| e.as_poison())?;
+        }
+        Ok(is_closed)
+    }
+
+    /// Closes the log like [`proglog::Log::close`]. The guest lives on, but can no longer write.
+    pub(super) fn close_but_read(&self) -> Result<()> {
+        if self.directory.mode() == Mode::Read || !self.owner.is_current() {
+            // A forked child must not trim or unlock its parent's files.
+            self.has_left
+                .store(self.directory.mode() == Mode::Write, SeqCst);
+            self.directory.revoke();
+            self.directory.host().leave();
+            self.announce_close();
+            return Ok(());
+        }
+        self.enforce_if_due();
+        let closed = self.end_writing(|closed| closed);
+        closed.unwrap_or_else(|| self.check_poisoned().map_err(|e| e.as_poison()))
+    }
+
+    /// Closes the log and removes its files, like [`proglog::Log::remove`].
+    pub(super) fn remove(&self) -> Result<()> {
+        if self.directory.mode() == Mode::Read {
+            return Err(proglog::Error::ReadOnly.into());
+        }
+        // Remove the files even if the log is poisoned.
+        let removed = self.end_writing(|_| {
+            if !MOVES_OPEN_FILES {
+                // Windows keeps a directory while one of its files is open.
+                *lock(&self.guest) = None;
+            }
+            Ok(proglog::Log::<FsBackend>::remove_on(self.directory.host())?)
+        });
+        removed.unwrap_or_else(|| Err(proglog::Error::Closed.into()))
+    }
+
+    /// Seals the log, passes the outcome to `last`, and then unlocks the directory. Returns `None` if the log was closed
+    /// already.
+    fn end_writing(&self, last: impl FnOnce(Result<()>) -> Result<()>) -> Option<Result<()>> {
+        // Let running operations finish, because they must not be refused halfway.
+        let rewriting = lock(&self.turns.rewriting);
+        let removing = lock(&self.turns.removing);
+        if self.is_closed.load(SeqCst) {
+            return None;
+        }
+        let closed = (self.check_open()).and_then(|()| self.change(Guest::stop_writing));
+        let guest = lock(&self.guest);
+        self.directory.revoke();
+        drop(guest);
+        let outcome = last(closed);
+        self.directory.host().release();
+        // The next writer may reuse offsets, and a reader would return its records.
+        self.opener.removals.note();
+        self.read_pool.discard_all();
+        self.is_closed.store(true, SeqCst);
+        drop((removing, rewriting));
+        self.announce_close();
+        Some(outcome)
+    }
+
+    fn announce_close(&self) {
+        self.is_closed.store(true, SeqCst);
+        self.opener.changes.note();
+    }
+}

@@ -1,0 +1,92 @@
+//! The API of [`proglog`], with a [`Log`] that runs in the sandbox.
+//!
+//! To move a program into the sandbox, import from this module instead of `proglog`. It has its own [`Log`], [`Scan`]
+//! and [`Subscription`], and re-exports everything else.
+//!
+//! ```
+//! # let directory = tempfile::tempdir()?;
+//! use proglog_sandbox::sandboxed::{Log, NewRecord, Offset, Options}; // instead of `use proglog::{…}`
+//!
+//! let log = Log::open(&directory, Options::new())?;
+//! let offset = log.append(NewRecord::new("paid").key("order-7"))?;
+//! log.append_batch(["picked", "packed", "sent"])?;
+//! assert_eq!(log.scan(offset + 1..).count(), 3);
+//! log.close()?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! The manual's page "Run a log in wasmtime" lists the differences that remain.
+
+mod append;
+mod engine;
+mod maintenance;
+mod open;
+mod read;
+mod scan;
+mod shared;
+mod subscription;
+#[cfg(test)]
+mod tests;
+
+use std::{fmt, sync::Arc};
+
+#[doc(no_inline)]
+pub use proglog::*;
+
+use self::shared::Shared;
+#[cfg(feature = "stream")]
+pub use self::subscription::SubscriptionStream;
+pub use self::{scan::Scan, subscription::Subscription};
+pub use crate::Limits;
+use crate::timer::Timer;
+
+/// An append-only, durable log that runs as a wasm module. The module can access the log's directory and nothing else,
+/// and its memory and time are [limited](Limits).
+///
+/// Each method behaves like the method of [`proglog::Log`] that has its name, and returns the same errors. A `Log` is a
+/// handle, and its clones share one open log.
+///
+/// # If the module fails
+///
+/// If the module traps, returns invalid data or exceeds its time limit, the call fails with [`Error::Io`]. A writable
+/// log is then poisoned, as after a failed write or sync: it can be read, but changes fail with [`Error::Poisoned`] until
+/// it is closed and opened again. Records that were only [buffered](Durability::Buffered) may be lost.
+#[derive(Clone)]
+pub struct Log {
+    handle: Arc<Handle>,
+}
+
+/// What the clones of a log own. Background threads and subscriptions own less, so they do not keep the log open.
+struct Handle {
+    /// Carries out the awaited appends.
+    appender: Timer,
+    /// Removes expired records from time to time.
+    retainer: Option<Timer>,
+    shared: Arc<Shared>,
+}
+
+impl Log {
+    #[inline]
+    fn shared(&self) -> &Shared {
+        &self.handle.shared
+    }
+}
+
+impl fmt::Debug for Log {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Log")
+            .field("directory", &self.shared().directory())
+            .field("lowest_offset", &self.lowest_offset().0)
+            .field("next_offset", &self.next_offset().0)
+            .field("read_only", &self.is_read_only())
+            .field("poisoned", &self.check_poisoned().is_err())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        // Ignore errors: the next open recovers the log.
+        let _ = self.shared.close();
+    }
+}

@@ -1,0 +1,174 @@
+//! Iterates over the records of a log.
+
+use std::{
+    fmt,
+    ops::{Bound, RangeBounds},
+};
+
+use proglog::{Damaged, Error, Frames, Offset, Record, Result};
+
+use super::Log;
+use crate::{
+    ErrorKind, WasmLog,
+    cursor::Cursor,
+    guest::{Fault, Guest},
+    scan::read_on,
+    subscription::after_damage,
+};
+
+/// # Scanning
+impl Log {
+    /// Iterates over the records in a range of offsets, like [`proglog::Log::scan`].
+    pub fn scan(&self, range: impl RangeBounds<Offset>) -> Scan<'_> {
+        let from = match range.start_bound() {
+            Bound::Included(&from) => from,
+            Bound::Excluded(&before) => before.next(),
+            Bound::Unbounded => Offset(0),
+        };
+        let end = match range.end_bound() {
+            Bound::Included(&last) => last.next(),
+            Bound::Excluded(&end) => end,
+            Bound::Unbounded => Offset(u64::MAX),
+        };
+        let from = from.max(self.lowest_offset());
+        Scan {
+            log: self,
+            cursor: Cursor::new(&*self.shared().wasm, from).starting_small(),
+            end,
+            lent: None,
+        }
+    }
+
+    /// Iterates over the records since a time, like [`proglog::Log::scan_from_time`].
+    ///
+    /// # Errors
+    ///
+    /// Those of [`proglog::Log::scan_from_time`].
+    pub fn scan_from_time(&self, timestamp_ms: u64) -> Result<Scan<'_>> {
+        Ok(self.scan(self.first_since(timestamp_ms)?..))
+    }
+}
+
+/// An iterator over the records of a [`Log`], forwards and backwards, like [`proglog::Scan`].
+pub struct Scan<'a> {
+    log: &'a Log,
+    cursor: Cursor<&'a WasmLog>,
+    /// The exclusive end of the scan. An error that ends the scan sets it to 0.
+    end: Offset,
+    /// Owns the record that [`Scan::next_borrowed`] last lent out.
+    lent: Option<Record>,
+}
+
+impl fmt::Debug for Scan<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Scan")
+            .field("next", &self.cursor.offset())
+            .field("end", &self.end)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Iterator for Scan<'_> {
+    type Item = Result<Record>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.cursor.offset() >= self.end {
+            return None;
+        }
+        let found = if self.cursor.has_frames()
+            && let Some(found) = self.cursor.take()
+        {
+            found
+        } else {
+            let filled = self.cursor.fill(read_past_damage);
+            filled
+                .map(|()| self.cursor.take())
+                .unwrap_or_else(|e| Some(Err(e)))?
+        };
+        match found {
+            // After a gap, the next record may lie beyond the end.
+            Ok(record) => (record.offset() < self.end).then_some(Ok(record)),
+            Err(e) => self.report(e).map(Err),
+        }
+    }
+}
+
+impl DoubleEndedIterator for Scan<'_> {
+    /// Returns the next record from the back. The first call freezes the end of the scan, so records appended later are
+    /// excluded.
+    fn next_back(&mut self) -> Option<Self::Item> {
+        let from = self.cursor.offset();
+        self.end = self.end.min(self.log.next_offset());
+        while from < self.end {
+            let last = Offset(self.end.0 - 1);
+            let read = self.log.read(last);
+            self.end = match &read {
+                Ok(_) => last,
+                Err(Error::Gap { first, .. }) => *first,
+                // The log was truncated in the meantime, at either end.
+                Err(Error::OffsetOutOfRange { lowest, .. }) if last < *lowest => from,
+                Err(Error::OffsetOutOfRange { next, .. }) => *next,
+                // Skip back over the whole run of missing records, so that it yields only one error.
+                Err(Error::Corrupt {
+                    reason: Damaged::Missing,
+                    segment,
+                    ..
+                }) => {
+                    let held = self
+                        .log
+                        .segments()
+                        .into_iter()
+                        .find(|it| it.base == *segment);
+                    held.map_or(last, |it| it.next)
+                }
+                Err(Error::Corrupt { .. }) => last,
+                Err(_) => Offset(0),
+            }
+            .min(last);
+            if !matches!(
+                read,
+                Err(Error::Gap { .. } | Error::OffsetOutOfRange { .. })
+            ) {
+                return Some(read);
+            }
+        }
+        None
+    }
+}
+
+impl Scan<'_> {
+    /// Returns the next record but only lends it, like [`proglog::Scan::next_borrowed`].
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Log::scan`]. After a damaged record the scan continues.
+    #[inline]
+    pub fn next_borrowed(&mut self) -> Option<Result<Record<&[u8]>>> {
+        // Let go of the last record's memory before more is read.
+        self.lent = None;
+        let found = self.next()?;
+        Some(found.map(|record| self.lent.insert(record).as_borrowed()))
+    }
+
+    /// Returns the error to report, unless it is damage beyond the end. Ends the scan after any other error.
+    #[cold]
+    fn report(&mut self, error: crate::Error) -> Option<Error> {
+        let error = self.log.shared().error(error);
+        match error {
+            Error::Corrupt { offset, .. } if offset >= self.end => return None,
+            Error::Corrupt { .. } => {}
+            _ => self.end = Offset(0),
+        }
+        Some(error)
+    }
+}
+
+/// Like [`read_on`], but also advances `next` past the damage that it reports.
+fn read_past_damage(guest: &mut Guest, next: &mut Offset, bytes: usize) -> Result<Frames, Fault> {
+    let read = read_on(guest, next, bytes);
+    if read.as_ref().is_err_and(|e| e.is(ErrorKind::Corrupt)) {
+        *next = after_damage(guest, *next)?;
+    }
+    read
+}

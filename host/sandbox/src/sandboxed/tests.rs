@@ -1,0 +1,165 @@
+//! Tests a module that fails. `tests/tests/suites/either_import/` has what the native log does too.
+
+use std::{sync::Barrier, thread, time::Duration};
+
+use proglog_engine::lock;
+use tempfile::tempdir;
+
+use super::*;
+
+/// Destroys the guest's state, so that its next call traps.
+fn break_guest(log: &Log) {
+    let log = log.shared().wasm.inner.log().unwrap();
+    let mut guest = lock(&log.runner.guest);
+    guest.as_mut().unwrap().overwrite_memory(0xa5);
+}
+
+#[track_caller]
+fn assert_trapped<T: fmt::Debug>(result: Result<T>) {
+    let Err(Error::Io { source, .. }) = result else {
+        panic!("{result:?}");
+    };
+    let cause = source.downcast::<crate::Error>().unwrap();
+    assert_eq!(cause.kind(), crate::ErrorKind::Trapped);
+}
+
+#[test]
+fn a_trap_poisons_the_log_until_it_is_opened_again() -> Result<()> {
+    let calls: [fn(&Log); 4] = [
+        |log| assert_trapped(log.read(Offset(0))),
+        |log| assert_trapped(log.append("no")),
+        |log| assert_trapped(log.sync()),
+        // This method cannot fail, so it answers from the files.
+        |log| assert_eq!(log.next_offset(), Offset(1)),
+    ];
+    for call in calls {
+        let directory = tempdir().unwrap();
+        let log = Log::open(&directory, Options::new())?;
+        log.append("synced")?;
+        log.append_with("lost", Durability::Buffered)?;
+        let mut subscription = log.subscribe(Offset(2));
+        break_guest(&log);
+        call(&log);
+
+        let refused = [
+            log.append("no").map(drop),
+            log.sync(),
+            log.truncate_after(Offset(0)),
+            log.check_poisoned(),
+            subscription.next_timeout(Duration::from_secs(60)).map(drop),
+            log.clone().close(),
+        ];
+        for refused in refused {
+            assert!(
+                matches!(refused, Err(Error::Poisoned { .. })),
+                "{refused:?}"
+            );
+        }
+        assert_eq!(log.read(Offset(0))?.value(), b"synced");
+        // As after a crash of a native log, the offset of the lost record is used again.
+        assert_eq!(
+            Log::open(&directory, Options::new())?.append("next")?,
+            Offset(1)
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn a_trap_ends_a_waiting_subscription() -> Result<()> {
+    let directory = tempdir().unwrap();
+    let log = Log::open(&directory, Options::new())?;
+    let mut subscription = log.subscribe(Offset(0));
+    let waiting = thread::spawn(move || subscription.next_timeout(Duration::from_secs(120)));
+    let changes = &log.shared().wasm.inner.opener().changes;
+    while changes.waits.load(std::sync::atomic::Ordering::SeqCst) == 0 {
+        thread::yield_now();
+    }
+    break_guest(&log);
+    assert_trapped(log.read(Offset(0)));
+    assert!(matches!(
+        waiting.join().unwrap(),
+        Err(Error::Poisoned { .. })
+    ));
+    Ok(())
+}
+
+#[test]
+fn no_thread_appends_after_a_trap() -> Result<()> {
+    let directory = tempdir().unwrap();
+    let log = Log::open(&directory, Options::new())?;
+    let started = Barrier::new(4);
+    let append_until_error = || {
+        let mut last = log.append("a").unwrap();
+        started.wait();
+        loop {
+            match log.append("a") {
+                Ok(offset) => last = offset,
+                Err(Error::Io { .. } | Error::Poisoned { .. }) => return last,
+                Err(e) => panic!("{e}"),
+            }
+        }
+    };
+    let last = thread::scope(|scope| {
+        let threads = [(); 3].map(|()| scope.spawn(append_until_error));
+        started.wait();
+        break_guest(&log);
+        threads.map(|it| it.join().unwrap()).into_iter().max()
+    });
+    drop(log);
+    assert!(Some(Log::open(&directory, Options::new())?.next_offset()) > last);
+    Ok(())
+}
+
+#[test]
+fn a_read_only_log_continues_after_a_trap() -> Result<()> {
+    let directory = tempdir().unwrap();
+    Log::open(&directory, Options::new())?.append("a")?;
+    let log = Log::open_read_only(&directory, Options::new())?;
+    break_guest(&log);
+    assert_trapped(log.read(Offset(0)));
+    assert_eq!(log.read(Offset(0))?.value(), b"a");
+    log.check_poisoned()?;
+    log.close()
+}
+
+#[test]
+fn a_record_above_the_memory_limit_is_refused_without_a_loss() -> Result<()> {
+    let (directory, options) = (
+        tempdir().unwrap(),
+        Options::new().durability(Durability::Buffered),
+    );
+    let mut limits = Limits::of(&options);
+    limits.memory_bytes_max = 4 << 20;
+    let log = Log::open_with_limits(&directory, options, limits)?;
+    log.append("a")?;
+    let refused = log.append(&vec![0; 5 << 20]).unwrap_err();
+    assert!(matches!(refused, Error::TooLarge { .. }), "{refused}");
+    assert!(
+        refused.to_string().contains("memory_bytes_max"),
+        "{refused}"
+    );
+    assert_eq!(log.append("b")?, Offset(1));
+    log.close()
+}
+
+#[test]
+fn the_guest_of_a_closed_log_cannot_write() -> Result<()> {
+    let directory = tempdir().unwrap();
+    let log = Log::open(&directory, Options::new())?;
+    log.append("a")?;
+    // Revoke the directory without telling the guest, which then acts like one that ignores its close.
+    log.shared()
+        .writer
+        .as_ref()
+        .unwrap()
+        .runner
+        .directory
+        .revoke();
+    let store = || std::fs::read(directory.path().join("0.store")).unwrap();
+    let before = store();
+    assert!(matches!(log.append("b"), Err(Error::Io { .. })));
+    drop(log);
+    assert_eq!(store(), before);
+    Ok(())
+}
