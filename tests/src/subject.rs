@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use proglog::{Access, Backend, BackendFile, FileAccess, FsBackend, Log, MemoryBackend, Options};
 use proglog_host::{Engine, EngineKind, Mode, Result};
+use proglog_sandbox::sandboxed;
 use tempfile::TempDir;
 
 /// The files of a log's directory, by name.
@@ -11,7 +12,7 @@ pub type Files = BTreeMap<String, Vec<u8>>;
 
 /// All implementations. To add one, add a line here. If it does not keep its files in a directory, implement
 /// [`Subject`] for it too.
-pub const SUBJECTS: [Kind; 4] = [
+pub const SUBJECTS: [Kind; 5] = [
     Kind {
         name: "memory",
         place: Place::Memory,
@@ -27,6 +28,10 @@ pub const SUBJECTS: [Kind; 4] = [
     Kind {
         name: "wasm",
         place: Place::Directory(open_wasm),
+    },
+    Kind {
+        name: "sandboxed",
+        place: Place::Directory(open_sandboxed),
     },
 ];
 
@@ -223,6 +228,13 @@ fn open_native(directory: &Path, mode: Mode, options: Options) -> Result<Box<dyn
 
 fn open_wasm(directory: &Path, mode: Mode, options: Options) -> Result<Box<dyn Engine>> {
     proglog_host::open(EngineKind::Wasm, directory, mode, options)
+}
+
+fn open_sandboxed(directory: &Path, mode: Mode, options: Options) -> Result<Box<dyn Engine>> {
+    Ok(Box::new(match mode {
+        Mode::Write => sandboxed::Log::open(directory, options)?,
+        Mode::Read => sandboxed::Log::open_read_only(directory, options)?,
+    }))
 }
 
 fn open_mapped(directory: &Path, mode: Mode, options: Options) -> Result<Box<dyn Engine>> {

@@ -72,6 +72,12 @@ mod linux {
                             format!("filled_by_appends::{name}"),
                             Box::new(move || case.filled_by_appends()),
                         );
+                        if durability == Durability::Buffered {
+                            add(
+                                format!("refused_in_time::{name}"),
+                                Box::new(move || case.refused_in_time()),
+                            );
+                        }
                         add(
                             format!("filled_by_another::{name}"),
                             Box::new(move || case.filled_by_another()),
@@ -216,6 +222,15 @@ mod linux {
             let told = self.append_until_full(&log);
             assert!(told > 0, "the disk must have room for some records");
             self.go_on_after(log, told, &disk);
+        }
+
+        /// The log refuses an append while the disk still has room for all that it has buffered.
+        fn refused_in_time(self) {
+            let disk = Disk::new(self.disk);
+            let log = self.open_with(&disk, Options::new());
+            let told = self.append_until_full(&log);
+            log.engine().sync().unwrap();
+            self.check_closed(log, 0..told, &disk);
         }
 
         /// Another file fills the disk while the log has part of its store mapped.

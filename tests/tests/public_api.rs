@@ -1,9 +1,10 @@
-//! Compares both libraries' public API with `{core,host}/public-api.txt`, so that no change goes unnoticed.
+//! Compares both libraries' public API with `{core,host}/public-api.txt`, so that no change goes unnoticed. Also
+//! compares the log in the sandbox with the native one.
 //!
 //! `make public-api` writes the lists. They omit hidden re-exports: `core/tests/log/structure.rs` checks the core's.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     env, fs, mem,
     path::{Path, PathBuf},
     process::Command,
@@ -35,6 +36,85 @@ fn core_is_as_listed() {
 #[test]
 fn host_is_as_listed() {
     is_as_listed("host", &HOST);
+}
+
+/// The methods and traits of `proglog::Log` that the log in the sandbox lacks.
+const ONLY_NATIVE: [&str; 11] = [
+    // These take a backend of the host.
+    "open_files",
+    "open_on",
+    "open_read_only_on",
+    "plan_repair_on",
+    "repair_on",
+    // Shipping.
+    "Destination",
+    "deliver",
+    "ship_to",
+    "ship_with",
+    "undelivered",
+    // The last clone closes either log, but in the sandbox through a field.
+    "Drop",
+];
+const ONLY_SANDBOXED: [&str; 2] = ["open_read_only_with_limits", "open_with_limits"];
+
+#[test]
+fn the_sandboxed_log_has_the_same_signatures() {
+    let (native, sandboxed) = (log_api("proglog"), log_api("proglog_sandbox"));
+    assert!(native.len() > 70, "{native:#?}");
+    let only = |of: &BTreeSet<(String, String)>, other| {
+        let lines = Vec::from_iter(of.difference(other).cloned());
+        println!("{lines:#?}");
+        BTreeSet::from_iter(lines.into_iter().map(|(name, _)| name))
+    };
+    let named = |names: &[&str]| BTreeSet::from_iter(names.iter().map(|&it| it.to_owned()));
+    let mut only_native = only(&native, &sandboxed);
+    only_native.remove("drop");
+    assert_eq!(only_native, named(&ONLY_NATIVE));
+    assert_eq!(only(&sandboxed, &native), named(&ONLY_SANDBOXED));
+}
+
+/// Returns the methods and traits of a crate's `Log`, `Scan` and subscriptions, each as its name and its declaration.
+/// Declarations lose their module paths, and the backend as a type parameter.
+fn log_api(name: &str) -> BTreeSet<(String, String)> {
+    const TYPES: [&str; 4] = ["Log", "Scan", "Subscription", "SubscriptionStream"];
+    // `proglog_engine` implements its own traits for the core's types, and marker traits are checked by the compiler.
+    const IGNORED: [&str; 4] = ["core::marker", "core::panic", "proglog_engine", "ErrorKind"];
+    let is_name = |c: char| c.is_alphanumeric() || c == '_';
+    let first_name = |text: &str| text.split(|c| !is_name(c)).next().unwrap().to_owned();
+    let mut api = BTreeSet::new();
+    for line in public_api(&[name]).lines() {
+        if IGNORED.iter().any(|it| line.contains(it)) {
+            continue;
+        }
+        // Keep a path's segment only if it is the last one, or names a type.
+        let mut line: String = (line.split_inclusive("::"))
+            .map(|part| match part.strip_suffix("::") {
+                Some(path)
+                    if path
+                        .rsplit(|c| !is_name(c))
+                        .next()
+                        .unwrap()
+                        .starts_with(char::is_lowercase) =>
+                {
+                    path.trim_end_matches(is_name)
+                }
+                _ => part,
+            })
+            .collect();
+        for backend in ["<B: Backend>", "<FsBackend>", "<B>", ", B"] {
+            line = line.replace(backend, "");
+        }
+        line = line.replace("Scan<'a>", "Scan<'_>");
+        let (owner, item) = match (line.strip_prefix("pub fn "), line.split_once(" for ")) {
+            (Some(method), _) => method.split_once("::").unwrap_or_default(),
+            (_, Some((implemented, owner))) => (owner, implemented.rsplit(' ').next().unwrap()),
+            _ => continue,
+        };
+        if TYPES.contains(&&*first_name(owner)) {
+            api.insert((first_name(item), line.clone()));
+        }
+    }
+    api
 }
 
 fn is_as_listed(directory: &str, crates: &[&str]) {

@@ -9,9 +9,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_lite::future::block_on;
 use libtest_mimic::Trial;
 use proglog::{AppendOptions, Clock, GapCause, NewRecord, Offset, Options, Retention};
-use proglog_host::{Engine, EngineKind, ErrorKind, Mode, open};
+use proglog_host::{Engine, ErrorKind, Mode};
+use proglog_tests::subject::{OpenDirectory, SUBJECTS};
 use tempfile::TempDir;
 
 /// The environment variable that makes the test binary run a scenario. Its value is `TEST DIRECTORY`.
@@ -88,12 +90,23 @@ const SCENARIOS: [Scenario; 8] = [
     }),
 ];
 
-/// A scenario for what only `Log` has. Its program takes the directory.
+/// A scenario for what only `Log` and its sandboxed twin have. Its program takes the directory.
 type NativeScenario = (&'static str, fn(&str));
 
-const NATIVE: [NativeScenario; 2] = [
-    ("a_daemon_queues_appends_and_closes", queue_in_daemon),
-    ("a_daemon_removes_expired_records", expire_in_daemon),
+const NATIVE: [NativeScenario; 4] = [
+    (
+        "a_daemon_queues_appends_and_closes",
+        native::queue_in_daemon,
+    ),
+    ("a_daemon_removes_expired_records", native::expire_in_daemon),
+    (
+        "a_daemon_queues_appends_and_closes::sandboxed",
+        in_sandbox::queue_in_daemon,
+    ),
+    (
+        "a_daemon_removes_expired_records::sandboxed",
+        in_sandbox::expire_in_daemon,
+    ),
 ];
 
 /// Lets a child do `work` with its copy of the log, after the parent has appended to its own.
@@ -114,28 +127,43 @@ fn beside_parent(open: Open<'_>, work: fn(Box<dyn Engine>)) {
     log.close().unwrap();
 }
 
-fn queue_in_daemon(directory: &str) {
-    let log = daemonize(proglog::Log::open(directory, Options::new()).unwrap());
-    drop(log.append_batch_async((0..RECORDS).map(|_| "paid"), AppendOptions::new()));
-    log.close().unwrap();
+macro_rules! daemons {
+    ($name:ident, $log:ty) => {
+        mod $name {
+            use super::*;
+
+            pub(super) fn queue_in_daemon(directory: &str) {
+                let log = <$log>::open(directory, Options::new()).unwrap();
+                // Start the thread that the fork will lose.
+                block_on(log.append_async("paid")).unwrap();
+                let log = daemonize(log);
+                block_on(log.append_async("paid")).unwrap();
+                drop(log.append_batch_async((2..RECORDS).map(|_| "paid"), AppendOptions::new()));
+                log.close().unwrap();
+            }
+
+            pub(super) fn expire_in_daemon(directory: &str) {
+                static NOW_MS: AtomicU64 = AtomicU64::new(1_800_000_000_000);
+                let options = Options::new()
+                    .retention(Retention::new().age_max(Duration::from_secs(8)))
+                    .clock(Clock::custom(|| NOW_MS.load(SeqCst)));
+                let log = daemonize(<$log>::open(directory, options).unwrap());
+                log.append("soon too old").unwrap();
+                NOW_MS.fetch_add(9000, SeqCst);
+                let began = Instant::now();
+                while log.lowest_offset() == Offset(0) {
+                    assert!(began.elapsed().as_secs() < 60, "the record was not removed");
+                    std::thread::sleep(Duration::from_millis(10));
+                }
+                append(&log, RECORDS);
+                log.close().unwrap();
+            }
+        }
+    };
 }
 
-fn expire_in_daemon(directory: &str) {
-    static NOW_MS: AtomicU64 = AtomicU64::new(1_800_000_000_000);
-    let options = Options::new()
-        .retention(Retention::new().age_max(Duration::from_secs(8)))
-        .clock(Clock::custom(|| NOW_MS.load(SeqCst)));
-    let log = daemonize(proglog::Log::open(directory, options).unwrap());
-    log.append("soon too old").unwrap();
-    NOW_MS.fetch_add(9000, SeqCst);
-    let began = Instant::now();
-    while log.lowest_offset() == Offset(0) {
-        assert!(began.elapsed().as_secs() < 60, "the record was not removed");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    append(&log, RECORDS);
-    log.close().unwrap();
-}
+daemons!(native, proglog::Log);
+daemons!(in_sandbox, proglog_sandbox::sandboxed::Log);
 
 /// Returns in a child whose parent has exited.
 fn daemonize<T>(log: T) -> T {
@@ -174,16 +202,19 @@ fn wait_for_child() {
 }
 
 /// The name of each test, its engine, its options, and its program.
-fn tests() -> impl Iterator<Item = (String, EngineKind, Options, Scenario)> {
+fn tests() -> impl Iterator<Item = (String, OpenDirectory, Options, Scenario)> {
     // A background thread runs for five seconds after a segment has ended.
     let with_thread = Options::new().segment_bytes_max(200);
     let logs = [
-        ("native", EngineKind::Native, Options::new()),
-        ("native_with_thread", EngineKind::Native, with_thread),
-        ("wasm", EngineKind::Wasm, Options::new()),
+        ("native", "fs_mmap", Options::new()),
+        ("native_with_thread", "fs_mmap", with_thread),
+        ("wasm", "wasm", Options::new()),
+        ("sandboxed", "sandboxed", Options::new()),
     ];
-    logs.into_iter().flat_map(|(log, engine, options)| {
-        SCENARIOS.map(|it| (format!("{}::{log}", it.0), engine, options.clone(), it))
+    logs.into_iter().flat_map(|(log, subject, options)| {
+        let kind = SUBJECTS.iter().find(|it| it.name == subject).unwrap();
+        let open = kind.open_directory().unwrap();
+        SCENARIOS.map(|it| (format!("{}::{log}", it.0), open, options.clone(), it))
     })
 }
 
@@ -195,8 +226,8 @@ pub(crate) fn run_child() {
         program(directory);
         process::exit(0);
     }
-    let (_, engine, options, (_, program)) = tests().find(|it| it.0 == name).unwrap();
-    program(&|| open(engine, Path::new(directory), Mode::Write, options.clone()));
+    let (_, open, options, (_, program)) = tests().find(|it| it.0 == name).unwrap();
+    program(&|| open(Path::new(directory), Mode::Write, options.clone()));
     process::exit(0);
 }
 

@@ -1,5 +1,6 @@
-//! Tests that run this binary as a child process, to kill the child, to let it fork, or to forbid its system calls.
+//! Tests that run this binary as a child process, to run an example, to kill the child, to let it fork, or to forbid its system calls.
 
+mod examples;
 #[cfg(target_os = "linux")]
 mod forks;
 mod kill_threads;
@@ -11,6 +12,7 @@ use std::process::ExitCode;
 use libtest_mimic::Arguments;
 
 fn main() -> ExitCode {
+    examples::run_child();
     #[cfg(target_os = "linux")]
     forks::run_child();
     kill_threads::run_child();
@@ -20,6 +22,7 @@ fn main() -> ExitCode {
     trials.extend(reads_wait_for_no_one::trials());
     #[cfg(target_os = "linux")]
     trials.extend(forks::trials());
+    trials.extend(examples::trials());
     trials.extend(truncated::trials());
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }

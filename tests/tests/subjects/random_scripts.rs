@@ -39,7 +39,7 @@ pub(crate) fn cases() -> Vec<Case> {
         Case::new("continues_after_a_lack_of_descriptors", |subject| {
             run_workloads(subject, 8, |_| Faults::Descriptors);
         })
-        .only_on(&["fs_file_index", "wasm"])
+        .only_on(&["fs_file_index", "wasm", "sandboxed"])
         .in_own_process(),
     ]
 }

@@ -3,6 +3,7 @@
 mod bit_flips;
 mod book;
 mod copies;
+mod either_import;
 mod exports;
 mod following;
 mod format;

@@ -1,0 +1,36 @@
+//! Runs the same code with `proglog::Log` and with the log in the sandbox. Only the import differs.
+#![expect(
+    clippy::duplicate_mod,
+    reason = "each file is compiled once for each import"
+)]
+
+use proglog_tests::seeds;
+
+#[path = "either_import"]
+mod native {
+    use proglog as api;
+
+    mod behaviour;
+    pub(super) mod transcript;
+}
+
+#[path = "either_import"]
+mod sandboxed {
+    use proglog_sandbox::sandboxed as api;
+
+    mod behaviour;
+    pub(super) mod transcript;
+}
+
+#[test]
+fn random_calls_have_the_same_results_and_errors() {
+    seeds::for_each("IMPORTS", 12, |rng| {
+        let expected = native::transcript::of_random_calls(&mut rng.clone());
+        let found = sandboxed::transcript::of_random_calls(rng);
+        for (step, (expected, found)) in expected.iter().zip(&found).enumerate() {
+            println!("{step}: {expected}");
+            assert_eq!(found, expected);
+        }
+        assert_eq!(found.len(), expected.len());
+    });
+}

@@ -1,0 +1,185 @@
+//! Makes random calls, with good and bad arguments, and describes their results.
+
+use std::{fmt::Debug, fs, ops::Bound, path::Path, time::Duration};
+
+use fastrand::Rng;
+use futures_lite::future::block_on;
+
+use super::api::{
+    AppendOptions, Clock, Durability, Gap, GapCause, Header, Log, NewRecord, Offset, Options,
+    Retention, embed::Drafts, maintain::Compaction,
+};
+
+const STEPS: usize = 250;
+const NOW_MS: u64 = 1_800_000_000_000;
+
+pub(crate) fn of_random_calls(rng: &mut Rng) -> Vec<String> {
+    let root = tempfile::tempdir().unwrap();
+    let directory = root.path().join("log");
+    let options = Options::new()
+        .segment_bytes_max(rng.u64(200..2000))
+        .record_bytes_max(500)
+        .durability(Durability::Written)
+        .clock(Clock::custom(|| NOW_MS));
+    let open = || Log::open(&directory, options.clone()).unwrap();
+    let mut log = open();
+    let mut subscription = log.subscribe(Offset(0));
+    let mut lines = Vec::new();
+    for _ in 0..STEPS {
+        // Whether a log remembers a producer whose records were removed depends on when it first needed the producers.
+        lines.push(describe("producer_last", log.producer_last("p")));
+        let line = match rng.u8(..40) {
+            0..5 => describe("try_next", (subscription.try_next(), subscription.offset())),
+            5 => {
+                subscription.seek(any_offset(&log, rng));
+                describe("seek", subscription.offset())
+            }
+            6 => {
+                lines.push(describe("close", log.clone().close()));
+                lines.extend((0..4).map(|_| call(&log, &options, rng)));
+                lines.extend(subscription.by_ref().map(|it| describe("next", it)));
+                drop((log, subscription));
+                lines.extend(rng.bool().then(|| damage(&directory, &options, rng)));
+                log = open();
+                subscription = log.subscribe(any_offset(&log, rng));
+                describe("open", log.recovery_report())
+            }
+            7 => {
+                log.sync().unwrap();
+                let reader = Log::open_read_only(&directory, options.clone()).unwrap();
+                describe("read-only", call(&reader, &options, rng))
+            }
+            _ => call(&log, &options, rng),
+        };
+        lines.push(format!(
+            "{line} {}..{}",
+            log.lowest_offset(),
+            log.next_offset()
+        ));
+    }
+    let root = root.path().to_str().unwrap();
+    lines.iter().map(|line| line.replace(root, "")).collect()
+}
+
+fn describe(name: &str, result: impl Debug) -> String {
+    format!("{name}: {result:?}")
+}
+
+/// Returns an offset in the log or just outside it.
+fn any_offset(log: &Log, rng: &mut Rng) -> Offset {
+    Offset(rng.u64(log.lowest_offset().0.saturating_sub(2)..log.next_offset().0 + 3))
+}
+
+fn call(log: &Log, options: &Options, rng: &mut Rng) -> String {
+    let (at, other) = (any_offset(log, rng), any_offset(log, rng));
+    let value = vec![b'v'; [0, 5, 60, 600][rng.usize(..13) / 4]];
+    let (key, headers) = ([rng.u8(b'a'..b'e')], [Header::new("name", "value")]);
+    let record = NewRecord::new(&value).key(&key);
+    let record = match rng.u8(..6) {
+        0 => record.producer("p", rng.u64(..30)),
+        1 => record
+            .headers(&headers)
+            .timestamp_ms(NOW_MS + rng.u64(..50)),
+        2 => NewRecord::new(&value),
+        _ => record,
+    };
+    let batch = vec![record; rng.usize(..4)];
+    let how = match rng.u8(..5) {
+        0 => AppendOptions::new().expected_next_offset(at),
+        1 => Durability::Synced.into(),
+        _ => AppendOptions::new(),
+    };
+    let drafts = Drafts::new(&batch, at, options).map_or(vec![1, 2, 3], |drafts| {
+        let mut bytes = vec![0; usize::try_from(drafts.bytes()).unwrap()];
+        drafts.write(&mut bytes);
+        bytes
+    });
+    let retention = Retention::new().bytes_max(rng.u64(1000..6000));
+    match rng.u8(..60) {
+        0..10 => describe("append_with", log.append_with(record, how)),
+        10..18 => describe("append_batch_with", log.append_batch_with(batch, how)),
+        18..22 => describe(
+            "append_batch_async",
+            block_on(log.append_batch_async(batch, how)),
+        ),
+        22 => describe("append_drafts", log.append_drafts(&mut drafts.clone(), how)),
+        23..26 => describe("append_verbatim", log.append_verbatim(&drafts, how)),
+        26 => describe("skip_to", log.skip_to(at + rng.u64(..9))),
+        27 => describe("sync", log.sync().map(|()| log.durable_offset())),
+        28 => describe("producer_last", log.producer_last(&"p"[..rng.usize(..2)])),
+        29..33 => describe("read", log.read(at)),
+        33..35 => {
+            let frames = log.read_batch(at, rng.usize(..500));
+            describe("read_batch", frames.map(Vec::from_iter))
+        }
+        35 => {
+            let (mut buffer, bytes_max) = (Vec::new(), rng.usize(..300));
+            let read = match rng.bool() {
+                true => log.read_batch_into(at, bytes_max, &mut buffer),
+                false => log.read_unchecked_into(at, bytes_max, &mut buffer),
+            };
+            describe("read_into", read.map(|bytes| &buffer[..bytes]))
+        }
+        36..44 => {
+            let mut bound =
+                |at| [Bound::Included(at), Bound::Excluded(at), Bound::Unbounded][rng.usize(..3)];
+            let mut scan = log.scan((bound(at), bound(other)));
+            let back_part = rng.u8(..3);
+            let next = || match rng.u8(..2) < back_part {
+                true => scan.next_back(),
+                false => scan.next(),
+            };
+            describe("scan", Vec::from_iter(std::iter::from_fn(next)))
+        }
+        44 => {
+            let scan = log.scan_from_time(NOW_MS + rng.u64(..50));
+            describe("scan_from_time", scan.map(Vec::from_iter))
+        }
+        45 => describe("first_since", log.first_since(NOW_MS + rng.u64(..50))),
+        46 => describe("locate", log.locate(at)),
+        47 => describe("segments", log.segments()),
+        48 => describe("truncate_before", log.truncate_before(at.min(other))),
+        49 => describe("truncate_after", log.truncate_after(at.max(other))),
+        50 if rng.u8(..4) == 0 => describe("reset", log.reset()),
+        51 => {
+            let compaction = Compaction::new().tombstones_kept(Duration::ZERO);
+            describe("compact", log.compact(&compaction))
+        }
+        52..54 => describe("redact", log.redact(at)),
+        54 => {
+            let gaps = Vec::from_iter(Gap::of(at..=at + 1, GapCause::Compacted));
+            describe("apply_gaps", log.apply_gaps(&gaps))
+        }
+        55 => describe("retained_from", log.retained_from(&retention, None)),
+        56 => describe(
+            "enforce_retention_with",
+            log.enforce_retention_with(&retention, None),
+        ),
+        57 => describe("reserve", log.reserve(rng.u64(..5000))),
+        58 => describe(
+            "verify",
+            log.verify().map(|it| Vec::from_iter(it.damage().cloned())),
+        ),
+        _ => describe("check_poisoned", log.check_poisoned()),
+    }
+}
+
+/// Flips a bit in a store or removes the store's end, and perhaps repairs the log.
+fn damage(directory: &Path, options: &Options, rng: &mut Rng) -> String {
+    let files = fs::read_dir(directory)
+        .unwrap()
+        .map(|it| it.unwrap().path());
+    let mut stores = Vec::from_iter(files.filter(|it| it.extension().unwrap() == "store"));
+    stores.sort();
+    let store = &stores[rng.usize(..stores.len())];
+    let mut bytes = fs::read(store).unwrap();
+    let at = rng.usize(..=bytes.len());
+    match bytes.get_mut(at) {
+        Some(byte) if rng.bool() => *byte ^= 4,
+        _ => bytes.truncate(at),
+    }
+    fs::write(store, bytes).unwrap();
+    let plan = Log::plan_repair(directory, options.clone());
+    let repair = rng.bool().then(|| Log::repair(directory, options.clone()));
+    describe("repair", (plan, repair))
+}
