@@ -4,8 +4,7 @@ use std::ops::Range;
 
 use anyhow::{Result, anyhow};
 use proglog::{FileAccess, FsBackend, Log, NewRecord, Offset};
-use proglog_engine::{Engine, Mode, native::NativeLog};
-use proglog_sandbox::WasmLog;
+use proglog_engine::{Engine, native::NativeLog};
 
 use crate::{
     proglog::{follow, options},
@@ -47,7 +46,16 @@ pub const NATIVE_THREADED: Kind = Kind {
 pub const WASM: Kind = Kind {
     name: "wasm engine",
     group: Group::Proglog,
-    open: |setup| hosted(WasmLog::open(&setup.directory, Mode::Write, options(setup))),
+    #[cfg(not(feature = "old-sandbox"))]
+    open: |setup| {
+        let log = proglog_sandbox::sandboxed::Log::open(&setup.directory, options(setup))?;
+        Ok(Box::new(crate::proglog::Library { log, keeps: false }))
+    },
+    #[cfg(feature = "old-sandbox")]
+    open: |setup| {
+        use proglog_sandbox::{Mode, WasmLog};
+        hosted(WasmLog::open(&setup.directory, Mode::Write, options(setup)))
+    },
     kept,
 };
 

@@ -42,7 +42,7 @@ pub const RESERVED: Kind = Kind {
     open: |setup| {
         let log = Log::open(&setup.directory, options(setup))?;
         log.reserve(setup.records * frame_bytes(setup.value_bytes) as u64)?;
-        Ok(Box::new(Native { log, keeps: false }))
+        Ok(Box::new(Library { log, keeps: false }))
     },
     kept,
 };
@@ -53,7 +53,7 @@ pub const KEPT: Kind = Kind {
     group: Group::Proglog,
     open: |setup| {
         let options = verify(setup, options(setup));
-        Ok(Box::new(Native {
+        Ok(Box::new(Library {
             log: Log::open(&setup.directory, options)?,
             keeps: true,
         }))
@@ -75,7 +75,7 @@ pub fn options(setup: &Setup) -> Options {
 
 fn open(setup: &Setup, clock: Clock) -> Result<Box<dyn Subject>> {
     let options = verify(setup, options(setup).clock(clock));
-    Ok(Box::new(Native {
+    Ok(Box::new(Library {
         log: Log::open(&setup.directory, options)?,
         keeps: false,
     }))
@@ -103,82 +103,91 @@ pub fn follow(
     Ok(())
 }
 
-struct Native {
-    log: Log,
+pub struct Library<L> {
+    pub log: L,
     /// Whether a scan returns owned records instead of borrowed ones.
-    keeps: bool,
+    pub keeps: bool,
 }
 
-impl Subject for Native {
-    #[inline]
-    fn append(&mut self, value: &[u8]) -> Result<()> {
-        self.append_shared(value)
-    }
-
-    #[inline]
-    fn append_shared(&self, value: &[u8]) -> Result<()> {
-        self.log.append(value)?;
-        Ok(())
-    }
-
-    #[cfg(feature = "awaited")]
-    fn append_async(&self, value: &[u8]) -> Result<crate::subject::Appending> {
-        let appending = self.log.append_async(value);
-        Ok(Box::pin(async { Ok(appending.await.map(drop)?) }))
-    }
-
-    fn append_batch(&mut self, values: &Values, range: Range<u64>) -> Result<()> {
-        self.append_batch_shared(values, range)
-    }
-
-    fn append_batch_shared(&self, values: &Values, range: Range<u64>) -> Result<()> {
-        self.log.append_batch(values.range(range))?;
-        Ok(())
-    }
-
-    /// Does nothing, because proglog has no call that only writes the buffer. It writes the buffer when it is full, as
-    /// in a program that continues to append.
-    fn flush(&mut self) -> Result<()> {
-        Ok(())
-    }
-
-    fn sync(&mut self) -> Result<()> {
-        Ok(self.log.sync()?)
-    }
-
-    fn remove_before(&self, n: u64) -> Result<()> {
-        self.log.truncate_before(Offset(n))?;
-        Ok(())
-    }
-
-    fn scan(&self) -> Result<Seen> {
-        let mut seen = Seen::default();
-        let mut scan = self.log.scan(..);
-        if self.keeps {
-            for record in scan {
-                seen.add(record?.value());
+/// Implements [`Subject`] for a type with the methods of [`Log`].
+macro_rules! subject {
+    ($log:ty) => {
+        impl Subject for Library<$log> {
+            #[inline]
+            fn append(&mut self, value: &[u8]) -> Result<()> {
+                self.append_shared(value)
             }
-            return Ok(seen);
+
+            #[inline]
+            fn append_shared(&self, value: &[u8]) -> Result<()> {
+                self.log.append(value)?;
+                Ok(())
+            }
+
+            #[cfg(feature = "awaited")]
+            fn append_async(&self, value: &[u8]) -> Result<crate::subject::Appending> {
+                let appending = self.log.append_async(value);
+                Ok(Box::pin(async { Ok(appending.await.map(drop)?) }))
+            }
+
+            fn append_batch(&mut self, values: &Values, range: Range<u64>) -> Result<()> {
+                self.append_batch_shared(values, range)
+            }
+
+            fn append_batch_shared(&self, values: &Values, range: Range<u64>) -> Result<()> {
+                self.log.append_batch(values.range(range))?;
+                Ok(())
+            }
+
+            /// Does nothing, because proglog has no call that only writes the buffer. It writes the buffer when it is full, as
+            /// in a program that continues to append.
+            fn flush(&mut self) -> Result<()> {
+                Ok(())
+            }
+
+            fn sync(&mut self) -> Result<()> {
+                Ok(self.log.sync()?)
+            }
+
+            fn remove_before(&self, n: u64) -> Result<()> {
+                self.log.truncate_before(Offset(n))?;
+                Ok(())
+            }
+
+            fn scan(&self) -> Result<Seen> {
+                let mut seen = Seen::default();
+                let mut scan = self.log.scan(..);
+                if self.keeps {
+                    for record in scan {
+                        seen.add(record?.value());
+                    }
+                    return Ok(seen);
+                }
+                while let Some(record) = scan.next_borrowed() {
+                    seen.add(record?.value());
+                }
+                Ok(seen)
+            }
+
+            #[inline]
+            fn read(&self, n: u64) -> Result<u64> {
+                Ok(values::fold(self.log.read(Offset(n))?.value()))
+            }
+
+            fn follow(&self, records: u64, receive: &mut dyn FnMut(&[u8])) -> Result<()> {
+                let mut subscription = self.log.subscribe(Offset(0));
+                follow(records, receive, |timeout| {
+                    Ok(subscription.next_timeout(timeout)?)
+                })
+            }
+
+            fn close(self: Box<Self>) -> Result<()> {
+                Ok(self.log.close()?)
+            }
         }
-        while let Some(record) = scan.next_borrowed() {
-            seen.add(record?.value());
-        }
-        Ok(seen)
-    }
-
-    #[inline]
-    fn read(&self, n: u64) -> Result<u64> {
-        Ok(values::fold(self.log.read(Offset(n))?.value()))
-    }
-
-    fn follow(&self, records: u64, receive: &mut dyn FnMut(&[u8])) -> Result<()> {
-        let mut subscription = self.log.subscribe(Offset(0));
-        follow(records, receive, |timeout| {
-            Ok(subscription.next_timeout(timeout)?)
-        })
-    }
-
-    fn close(self: Box<Self>) -> Result<()> {
-        Ok(self.log.close()?)
-    }
+    };
 }
+
+subject!(Log);
+#[cfg(all(feature = "wasm", not(feature = "old-sandbox")))]
+subject!(proglog_sandbox::sandboxed::Log);

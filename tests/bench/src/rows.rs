@@ -622,6 +622,7 @@ fn sizes() -> Vec<Row> {
 
 #[cfg(feature = "wasm")]
 fn engines() -> Vec<Row> {
+    use self::concurrent::beside_log;
     use crate::engines::{NATIVE, NATIVE_THREADED, WASM};
     let engine_row = |id, title, unit, workload, goal| Row {
         contenders: [NATIVE_THREADED, NATIVE, WASM]
@@ -666,6 +667,19 @@ fn engines() -> Vec<Row> {
             Unit::Records,
             Workload::Scan { verify_once: false },
             slower("wasm ÷ native, no threads ≤ 1.5 ×", 1.5),
+        ),
+        beside_log(
+            "engine_buffered",
+            "Wasm engine: append one by one, buffered, 700 B",
+            Workload::Append {
+                promise: Promise::Buffered,
+                value_bytes: 700,
+            },
+        ),
+        beside_log(
+            "engine_scan_log",
+            "Wasm engine: scan, 1 KiB",
+            Workload::Scan { verify_once: false },
         ),
         engine_row(
             "engine_longest",

@@ -50,7 +50,10 @@ pub fn all() -> Vec<Row> {
             "Wasm engine: random read, 700 B, 1 thread",
             read(1, false),
             &readers,
-            vec![at_least("wasm ≥ 0.7 × pread", 0.7, &[READ_PREAD_RAW.name])],
+            vec![
+                at_least("wasm ≥ 0.7 × pread", 0.7, &[READ_PREAD_RAW.name]),
+                at_least("wasm ≥ 1.3 × raft-engine", 1.3, &[RAFT_ENGINE.name]),
+            ],
         ),
         with_alone(engine_row(
             "engine_random_2",
@@ -91,6 +94,12 @@ pub fn all() -> Vec<Row> {
             )
         },
     ]
+}
+
+/// Returns a row that compares the wasm engine with `Log` alone.
+pub fn beside_log(id: &'static str, title: &'static str, workload: Workload) -> Row {
+    let goal = at_least("wasm ≥ 0.75 × Log", 0.75, &[LOG.name]);
+    engine_row(id, title, workload, &[LOG, WASM], vec![goal])
 }
 
 fn engine_row(
