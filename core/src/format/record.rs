@@ -416,6 +416,37 @@ impl<'a> Record<&'a [u8]> {
         }
     }
 
+    /// Takes the next record from frames whose checksums were verified, like the iterator of [`Frames`]. `at` is the
+    /// position in `bytes`, which this advances. Only the sandbox uses this.
+    #[doc(hidden)]
+    #[inline(always)]
+    pub fn next_in(bytes: &'a [u8], at: &mut usize) -> Option<Result<Self, Damaged>> {
+        loop {
+            let rest = bytes.get(*at..).filter(|rest| !rest.is_empty())?;
+            let Some(frame_bytes) = frame_bytes(rest, rest.len() as u64) else {
+                *at = bytes.len();
+                return Some(Err(Damaged::Length));
+            };
+            let frame = &rest[..frame_bytes];
+            *at += frame_bytes;
+            if let Some(layout) = parse_in_order(frame) {
+                return Some(Ok(Self::of(frame, layout)));
+            }
+            match parse_frame(frame, Check::Structure) {
+                Err(_) if parse_gap(frame).is_some() => {}
+                parsed => return Some(parsed.map(|layout| Self::of(frame, layout))),
+            }
+        }
+    }
+
+    /// Returns the record as a slice of `bytes`, from which it must have been read. Only the sandbox uses this.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn within(self, bytes: &Bytes) -> Record {
+        Record::of(bytes.slice_ref(self.frame), self.layout)
+    }
+
     #[inline(never)]
     fn from_any_frame(frame: &'a [u8]) -> Result<Self, Damaged> {
         Ok(Self::of(frame, parse_frame(frame, Check::Checksum)?))
@@ -425,6 +456,7 @@ impl<'a> Record<&'a [u8]> {
 impl Record<&[u8]> {
     /// Copies the borrowed bytes into an owned record.
     #[must_use]
+    #[inline]
     pub fn to_record(self) -> Record {
         Record::of(Bytes::copy_from_slice(self.frame), self.layout)
     }

@@ -9,13 +9,19 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// An error from an operation on a log. Match on [`Error::kind`], not on the message text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
-pub struct Error {
+#[error("{}", .0.message)]
+pub struct Error(Box<Details>);
+
+// A larger error would be copied at every return, even after a success.
+const _: () = assert!(size_of::<Result<()>>() == size_of::<usize>());
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Details {
     kind: ErrorKind,
     message: String,
     conflict: Option<Conflict>,
     is_refusal: bool,
-    answer: Option<Box<Answer>>,
+    answer: Option<Answer>,
     fields: Fields,
 }
 
@@ -100,36 +106,37 @@ impl ErrorKind {
 impl Error {
     #[doc(hidden)]
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self {
+        Self(Box::new(Details {
             kind,
             message: message.into(),
             conflict: None,
             is_refusal: false,
             answer: None,
             fields: Fields::default(),
-        }
+        }))
     }
 
     /// Attaches the offsets or sequences of a conflict.
     #[doc(hidden)]
-    pub fn with_conflict(self, conflict: Option<Conflict>) -> Self {
-        Self { conflict, ..self }
+    pub fn with_conflict(mut self, conflict: Option<Conflict>) -> Self {
+        self.0.conflict = conflict;
+        self
     }
 
     /// Attaches the fields for [`Error::into_log_error`].
     #[doc(hidden)]
-    pub fn with_fields(self, fields: Option<ErrorFields>) -> Self {
-        let fields = Fields(fields.map(Box::new));
-        Self { fields, ..self }
+    pub fn with_fields(mut self, fields: Option<ErrorFields>) -> Self {
+        self.0.fields = Fields(fields.map(Box::new));
+        self
     }
 
     /// Returns the error that a [`proglog::Log`] in `directory` would return. A kind that it lacks becomes an I/O error,
     /// with this error as its source.
     #[doc(hidden)]
     pub fn into_log_error(mut self, directory: &Path) -> proglog::Error {
-        match (self.fields.0.take(), self.kind) {
+        match (self.0.fields.0.take(), self.0.kind) {
             (Some(fields), _) => (*fields).into(),
-            (None, ErrorKind::InvalidArgument) => proglog::Error::InvalidArgument(self.message),
+            (None, ErrorKind::InvalidArgument) => proglog::Error::InvalidArgument(self.0.message),
             (None, ErrorKind::ReadOnly) => proglog::Error::ReadOnly,
             (None, ErrorKind::Closed) => proglog::Error::Closed,
             (None, _) => proglog::Error::Io {
@@ -147,60 +154,61 @@ impl Error {
         proglog::Error::Poisoned { cause }.into()
     }
 
-    pub(crate) fn with_advice(self, advice: &str) -> Self {
-        let message = format!("{}; {advice}", self.message);
-        Self { message, ..self }
+    pub(crate) fn with_advice(mut self, advice: &str) -> Self {
+        self.0.message += &format!("; {advice}");
+        self
     }
 
     /// Returns the kind of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
-        self.kind
+        self.0.kind
     }
 
     /// Sets the flag that [`Error::is_refusal`] returns.
     #[doc(hidden)]
-    pub fn with_refusal(self, is_refusal: bool) -> Self {
-        Self { is_refusal, ..self }
+    pub fn with_refusal(mut self, is_refusal: bool) -> Self {
+        self.0.is_refusal = is_refusal;
+        self
     }
 
     /// Returns `true` if the server definitely did not carry out the request. This is independent of the error's kind.
     #[doc(hidden)]
     pub fn is_refusal(&self) -> bool {
-        self.is_refusal
+        self.0.is_refusal
     }
 
     pub(crate) fn with_answer(
-        self,
+        mut self,
         status: u16,
         kind: Option<String>,
         retry_after: Option<Duration>,
     ) -> Self {
-        let answer = Some(Box::new(Answer {
+        self.0.answer = Some(Answer {
             status,
             kind,
             retry_after,
-        }));
-        Self { answer, ..self }
+        });
+        self
     }
 
     /// Returns the HTTP status, if a [`RemoteLog`](crate::RemoteLog) got an answer.
     #[must_use]
     pub fn status(&self) -> Option<u16> {
-        Some(self.answer.as_ref()?.status)
+        Some(self.0.answer.as_ref()?.status)
     }
 
     /// Returns the `kind` field of the server's response, such as `stream_full`. The field is more specific than
     /// [`Error::kind`]. Returns `None` unless the response came from a proglog server.
     #[must_use]
     pub fn server_kind(&self) -> Option<&str> {
-        self.answer.as_ref()?.kind.as_deref()
+        self.0.answer.as_ref()?.kind.as_deref()
     }
 
     /// Returns how long to wait before retrying, from the response's `Retry-After` header.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
-        self.answer.as_ref()?.retry_after
+        self.0.answer.as_ref()?.retry_after
     }
 
     /// Returns whether the same request to a server may succeed later.
@@ -210,14 +218,14 @@ impl Error {
             (Some(401 | 403 | 407), _) => false,
             // Retry any status that is not from proglog: a proxy may return anything while the server restarts.
             (Some(408 | 429 | 503), _) | (Some(_), None) => true,
-            _ => self.kind.leaves_outcome_unknown(),
+            _ => self.0.kind.leaves_outcome_unknown(),
         }
     }
 
     /// Returns the offsets or sequences of a conflict, for [`ErrorKind::Conflict`] and [`ErrorKind::SequenceConflict`].
     #[must_use]
     pub fn conflict(&self) -> Option<Conflict> {
-        self.conflict
+        self.0.conflict
     }
 }
 
@@ -233,7 +241,7 @@ impl From<proglog::Error> for Error {
 impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
         use ErrorKind as Kind;
-        let kind = match error.kind {
+        let kind = match error.0.kind {
             Kind::OffsetOutOfRange | Kind::Gap | Kind::NotFound => io::ErrorKind::NotFound,
             Kind::Corrupt => io::ErrorKind::InvalidData,
             Kind::Locked => io::ErrorKind::ResourceBusy,

@@ -5,7 +5,8 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use proglog::{Access, Backend, BackendFile, Frames, FsFile, Offset, Options, Record};
+use bytes::Bytes;
+use proglog::{Access, Backend, BackendFile, FsFile, Offset, Options, Record};
 use proglog_engine::{lock, native::files_to_read, reopening::Opener};
 
 use super::{
@@ -17,7 +18,7 @@ use crate::{Error, ErrorKind, Mode, Result};
 
 /// Number of bytes requested at a time. Small enough that both copies of the data, the guest's and the host's, fit in
 /// the CPU cache.
-const READ_BYTES_MAX: usize = 256 << 10;
+const READ_BYTES_MAX: usize = 96 << 10;
 /// Number of bytes requested after a removal has made the last read useless. Each further read doubles the number.
 const READ_BYTES_MIN: usize = 4 << 10;
 
@@ -49,7 +50,9 @@ pub(super) struct Cursor<L> {
     log: L,
     next: Offset,
     /// Frames from the guest, which has verified their checksums. The cursor validates each frame as it reads it.
-    frames: Frames,
+    frames: Bytes,
+    /// The position of the next frame in `frames`.
+    at: usize,
     /// The value of [`WasmLog::version`] for which `frames` is valid.
     version: u64,
     read_bytes: usize,
@@ -69,7 +72,8 @@ impl<L: Deref<Target = WasmLog>> Cursor<L> {
         Self {
             log,
             next,
-            frames: Frames::default(),
+            frames: Bytes::new(),
+            at: 0,
             version: 0,
             read_bytes: READ_BYTES_MAX,
             closed,
@@ -89,7 +93,7 @@ impl<L: Deref<Target = WasmLog>> Cursor<L> {
     }
 
     pub(super) fn seek(&mut self, to: Offset) {
-        (self.next, self.frames) = (to, Frames::default());
+        (self.next, self.frames, self.at) = (to, Bytes::new(), 0);
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -99,18 +103,19 @@ impl<L: Deref<Target = WasmLog>> Cursor<L> {
     /// Returns whether frames were read ahead, and nothing was removed since then.
     #[inline]
     pub(super) fn has_frames(&self) -> bool {
-        !self.frames.is_empty() && self.version == self.log.version()
+        self.at < self.frames.len() && self.version == self.log.version()
     }
 
     /// Replaces the frames. `read` gets the cursor's offset, which it may advance, and the number of bytes to read.
     pub(super) fn fill(
         &mut self,
-        read: impl FnOnce(&mut Guest, &mut Offset, usize) -> Result<Frames, Fault>,
+        read: impl FnOnce(&mut Guest, &mut Offset, usize) -> Result<Bytes, Fault>,
     ) -> Result<()> {
-        self.read_bytes = match std::mem::take(&mut self.frames).is_empty() {
+        self.read_bytes = match self.at == self.frames.len() {
             true => READ_BYTES_MAX.min(2 * self.read_bytes),
             false => READ_BYTES_MIN,
         };
+        self.seek(self.next);
         self.version = self.log.version();
         let (open, opener) = (self.log.inner.log(), self.log.inner.opener());
         if let Err(error) = &open {
@@ -140,23 +145,37 @@ impl<L: Deref<Target = WasmLog>> Cursor<L> {
     /// Takes the next record from the frames. Call [`Cursor::has_frames`] or [`Cursor::fill`] first.
     #[inline]
     pub(super) fn take(&mut self) -> Option<Result<Record>> {
-        match self.frames.next()? {
+        Some(self.lend()?.map(|(record, frames)| record.within(frames)))
+    }
+
+    /// Like [`Cursor::take`], but borrows the record. Also returns the bytes that it lies in.
+    #[inline(always)]
+    pub(super) fn lend(&mut self) -> Option<Result<(Record<&[u8]>, &Bytes)>> {
+        match Record::next_in(&self.frames, &mut self.at)? {
             // Another writer has appended this record after the log was closed.
             Ok(record) if self.closed_at.is_some_and(|end| record.offset() >= end) => None,
             // Record offsets must increase, though they may skip gaps.
             Ok(record) if record.offset() >= self.next => {
                 self.next = record.offset().next();
-                Some(Ok(record))
+                Some(Ok((record, &self.frames)))
             }
-            _ => Some(Err(self.discard_guest())),
+            _ => {
+                self.at = self.frames.len();
+                Some(Err(self.discard_guest()))
+            }
         }
     }
 
     /// Discards the guest after it returned an invalid record, and returns the error to report.
     #[cold]
-    fn discard_guest(&mut self) -> Error {
+    fn discard_guest(&self) -> Error {
         let reason = format!("it returned an invalid record at offset {}", self.next);
-        let broken = self.fill(|_, _, _| Err(Fault::Broken(reason.clone())));
-        (broken.err()).unwrap_or_else(|| Error::new(ErrorKind::Trapped, reason))
+        let discard = |_: &mut Guest| Err::<(), _>(Fault::Broken(reason.clone()));
+        let discarded = match &self.reader {
+            Some(reader) => reader.call(discard),
+            None => self.log.call(discard),
+        };
+        let trapped = discarded.err().filter(|e| e.kind() == ErrorKind::Trapped);
+        trapped.unwrap_or_else(|| Error::new(ErrorKind::Trapped, reason))
     }
 }

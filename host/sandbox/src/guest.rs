@@ -485,37 +485,37 @@ impl Guest {
         let at = self.offset_arg(offset)?;
         let result = self.call(|exports| &exports.read, (self.handle, at))?;
         // The guest has verified the checksum, so check only what makes the record safe to use.
-        let mut frames = Frames::new(Bytes::copy_from_slice(self.bytes(result)?));
-        let record = frames.next().filter(|_| frames.is_empty());
+        let (frame, mut end) = (self.bytes(result)?, 0);
+        let record = Record::next_in(frame, &mut end).filter(|_| end == frame.len());
         let record = (record.unwrap_or(Err(Damaged::Length)))
             .map_err(|damaged| returned(format!("a damaged record: {damaged}")))?;
         if record.offset() != offset {
             let what = format!("record {} instead of record {offset}", record.offset());
             return Err(returned(what));
         }
-        Ok(record)
+        Ok(record.to_record())
     }
 
     /// Reads frames like [`Guest::read_batch`], but does not check them.
-    pub(super) fn read_unchecked(&mut self, from: Offset, bytes_max: usize) -> Result<Frames> {
+    pub(super) fn read_unchecked(&mut self, from: Offset, bytes_max: usize) -> Result<Bytes> {
         let at = self.offset_arg(from)?;
         let bytes_max = i32::try_from(bytes_max.min(BATCH_BYTES_MAX)).unwrap_or(i32::MAX);
         let params = (self.handle, at, bytes_max);
         let result = self.call(|exports| &exports.read_batch, params)?;
-        Ok(Frames::new(Bytes::copy_from_slice(self.bytes(result)?)))
+        Ok(Bytes::copy_from_slice(self.bytes(result)?))
     }
 
     pub(super) fn read_batch(&mut self, from: Offset, bytes_max: usize) -> Result<Frames> {
         let frames = self.read_unchecked(from, bytes_max)?;
-        let mut expected = from;
-        for record in frames.clone() {
+        let (mut expected, mut at) = (from, 0);
+        while let Some(record) = Record::next_in(&frames, &mut at) {
             // Record offsets must increase, though they may skip gaps.
             let Some(record) = record.ok().filter(|record| record.offset() >= expected) else {
                 return Err(returned(format!("an invalid record at offset {expected}")));
             };
             expected = record.offset().next();
         }
-        Ok(frames)
+        Ok(Frames::new(frames))
     }
 
     pub(super) fn truncate_before(&mut self, offset: Offset) -> Result<()> {

@@ -1,6 +1,7 @@
 //! Reads a log in a guest record by record.
 
-use proglog::{Frames, Offset, Record};
+use bytes::Bytes;
+use proglog::{Offset, Record};
 
 use super::{
     WasmLog,
@@ -42,7 +43,7 @@ impl Iterator for WasmScan<'_> {
 }
 
 /// Returns frames starting at the next record. The result is empty at the end of the log.
-pub(super) fn read_on(guest: &mut Guest, next: &mut Offset, bytes: usize) -> Result<Frames, Fault> {
+pub(super) fn read_on(guest: &mut Guest, next: &mut Offset, bytes: usize) -> Result<Bytes, Fault> {
     // The log may have been truncated since the last read. If so, continue at the new lowest offset, or stop if the
     // scan is past the new end. The number of attempts is limited, because a faulty guest might always report a
     // truncation.
@@ -51,7 +52,7 @@ pub(super) fn read_on(guest: &mut Guest, next: &mut Offset, bytes: usize) -> Res
             Err(e) if e.is(ErrorKind::OffsetOutOfRange) => {
                 *next = guest.lowest_offset()?.max(*next);
                 if *next >= guest.next_offset()? {
-                    return Ok(Frames::default());
+                    return Ok(Bytes::new());
                 }
             }
             read => return read,

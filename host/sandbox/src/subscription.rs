@@ -7,7 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Frames, Next, Offset};
+use bytes::Bytes;
+use proglog::{Next, Offset};
 
 use super::{
     WasmLog,
@@ -178,9 +179,9 @@ fn read_on(
     guest: &mut Guest,
     next: &mut Offset,
     bytes: usize,
-) -> Result<Frames, Fault> {
+) -> Result<Bytes, Fault> {
     if *next >= log.observe_end(guest)? {
-        return Ok(Frames::default());
+        return Ok(Bytes::new());
     }
     let read = match guest.read_unchecked(*next, bytes) {
         broken @ Err(Fault::Broken(_)) => return broken,
@@ -189,7 +190,7 @@ fn read_on(
     // Ask again, because a read-only log refreshes itself if the writer has replaced its files.
     let end = log.observe_end(guest)?;
     match &read {
-        _ if *next >= end => return Ok(Frames::default()),
+        _ if *next >= end => return Ok(Bytes::new()),
         Ok(frames) if frames.is_empty() => *next = end,
         Err(e) if e.is(ErrorKind::Corrupt) => *next = after_damage(guest, *next)?,
         _ => {}

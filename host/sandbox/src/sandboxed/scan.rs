@@ -5,7 +5,8 @@ use std::{
     ops::{Bound, RangeBounds},
 };
 
-use proglog::{Damaged, Error, Frames, Offset, Record, Result};
+use bytes::Bytes;
+use proglog::{Damaged, Error, Offset, Record, Result};
 
 use super::Log;
 use crate::{
@@ -35,7 +36,6 @@ impl Log {
             log: self,
             cursor: Cursor::new(&*self.shared().wasm, from).starting_small(),
             end,
-            lent: None,
         }
     }
 
@@ -55,8 +55,6 @@ pub struct Scan<'a> {
     cursor: Cursor<&'a WasmLog>,
     /// The exclusive end of the scan. An error that ends the scan sets it to 0.
     end: Offset,
-    /// Owns the record that [`Scan::next_borrowed`] last lent out.
-    lent: Option<Record>,
 }
 
 impl fmt::Debug for Scan<'_> {
@@ -73,24 +71,7 @@ impl Iterator for Scan<'_> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        if self.cursor.offset() >= self.end {
-            return None;
-        }
-        let found = if self.cursor.has_frames()
-            && let Some(found) = self.cursor.take()
-        {
-            found
-        } else {
-            let filled = self.cursor.fill(read_past_damage);
-            filled
-                .map(|()| self.cursor.take())
-                .unwrap_or_else(|e| Some(Err(e)))?
-        };
-        match found {
-            // After a gap, the next record may lie beyond the end.
-            Ok(record) => (record.offset() < self.end).then_some(Ok(record)),
-            Err(e) => self.report(e).map(Err),
-        }
+        Some(self.lend()?.map(|(record, frames)| record.within(frames)))
     }
 }
 
@@ -143,29 +124,40 @@ impl Scan<'_> {
     /// # Errors
     ///
     /// Those of [`Log::scan`]. After a damaged record the scan continues.
-    #[inline]
+    #[inline(always)]
     pub fn next_borrowed(&mut self) -> Option<Result<Record<&[u8]>>> {
-        // Let go of the last record's memory before more is read.
-        self.lent = None;
-        let found = self.next()?;
-        Some(found.map(|record| self.lent.insert(record).as_borrowed()))
+        Some(self.lend()?.map(|(record, _)| record))
     }
 
-    /// Returns the error to report, unless it is damage beyond the end. Ends the scan after any other error.
-    #[cold]
-    fn report(&mut self, error: crate::Error) -> Option<Error> {
+    #[inline(always)]
+    fn lend(&mut self) -> Option<Result<(Record<&[u8]>, &Bytes)>> {
+        if self.cursor.offset() >= self.end {
+            return None;
+        }
+        let filled = match self.cursor.has_frames() {
+            true => Ok(()),
+            false => self.cursor.fill(read_past_damage),
+        };
+        let error = match filled {
+            Ok(()) => match self.cursor.lend()? {
+                // After a gap, the next record may lie beyond the end.
+                Ok(found) => return (found.0.offset() < self.end).then_some(Ok(found)),
+                Err(e) => e,
+            },
+            Err(e) => e,
+        };
         let error = self.log.shared().error(error);
         match error {
             Error::Corrupt { offset, .. } if offset >= self.end => return None,
             Error::Corrupt { .. } => {}
             _ => self.end = Offset(0),
         }
-        Some(error)
+        Some(Err(error))
     }
 }
 
 /// Like [`read_on`], but also advances `next` past the damage that it reports.
-fn read_past_damage(guest: &mut Guest, next: &mut Offset, bytes: usize) -> Result<Frames, Fault> {
+fn read_past_damage(guest: &mut Guest, next: &mut Offset, bytes: usize) -> Result<Bytes, Fault> {
     let read = read_on(guest, next, bytes);
     if read.as_ref().is_err_and(|e| e.is(ErrorKind::Corrupt)) {
         *next = after_damage(guest, *next)?;
