@@ -2,6 +2,7 @@
 //!
 //! Protobuf's wire format is described at <https://protobuf.dev/programming-guides/encoding/>.
 
+mod checksum;
 mod decode;
 mod encode;
 mod gap;

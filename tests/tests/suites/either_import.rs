@@ -34,3 +34,22 @@ fn random_calls_have_the_same_results_and_errors() {
         assert_eq!(found.len(), expected.len());
     });
 }
+
+/// The module has its own code for the checksum, whose steps depend on the length.
+#[test]
+fn the_checksums_of_all_lengths_agree() -> proglog::Result<()> {
+    use proglog_sandbox::sandboxed::{Durability, Log, Options};
+
+    let directory = tempfile::tempdir().unwrap();
+    let log = Log::open(&directory, Options::new().durability(Durability::Buffered))?;
+    let mut value = Vec::new();
+    seeds::extend(&mut value, 5000, &mut fastrand::Rng::with_seed(1));
+    for bytes in 0..=value.len() {
+        log.append(&value[..bytes])?;
+        log.append(&vec![0xff; bytes])?;
+    }
+    log.close()?;
+    let report = proglog::Log::open(&directory, Options::new())?.verify()?;
+    assert_eq!(report.damage().next(), None);
+    Ok(())
+}

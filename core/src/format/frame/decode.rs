@@ -1,7 +1,7 @@
 //! Reads frames.
 
 use prost::encoding::encoded_len_varint;
-use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
+use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{
     BATCH_RECORDS, BATCH_REMAINING, BYTES, CHECKSUM, CHECKSUM_BYTES, FIXED32, FIXED64, GAP_RECORDS,
@@ -120,7 +120,9 @@ pub(crate) fn checksum_matches(frame: &[u8]) -> bool {
         return false;
     };
     match head.split_last() {
-        Some((&CHECKSUM, covered)) => xxh3_64(covered) == u64::from_le_bytes(*checksum),
+        Some((&CHECKSUM, covered)) => {
+            super::checksum::checksum(covered) == u64::from_le_bytes(*checksum)
+        }
         _ => false,
     }
 }

@@ -4,7 +4,6 @@ use std::ops::Range;
 
 use bytes::BufMut;
 use prost::encoding::{encode_varint, encoded_len_varint};
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     BATCH_RECORDS, BATCH_REMAINING, CHECKSUM, CHECKSUM_BYTES, HEADER_NAME, HEADER_VALUE, HEADERS,
@@ -178,7 +177,7 @@ fn put_checksum(frame: &mut [u8]) {
     let Some((checked, field)) = frame.split_last_chunk_mut::<CHECKSUM_BYTES>() else {
         no_room();
     };
-    let [a, b, c, d, e, f, g, h] = xxh3_64(checked).to_le_bytes();
+    let [a, b, c, d, e, f, g, h] = super::checksum::checksum(checked).to_le_bytes();
     *field = [CHECKSUM, a, b, c, d, e, f, g, h];
 }
 
