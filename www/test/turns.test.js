@@ -695,6 +695,9 @@ test("an approval that arrives during a deletion does not run its tool again", a
   intercept(t, async (_, init) => void (`${init.body}`.includes('"type":"remove"') && (await approveAgain())));
   await backend.answers.delete(backend.who);
   assert.notEqual(approveAgain.mock.callCount(), 0);
+  // A repeated deletion must not show that history again.
+  await backend.answers.delete(backend.who);
+  await approveAgain();
   assert.equal(payments, 1);
   await show([tab, backend.open()], "ready");
 });

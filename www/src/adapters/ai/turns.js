@@ -217,7 +217,9 @@ export class Turns {
     const { running } = this.recorded;
     if (running) await this.stop(running.turn);
     const chat = typeof this.history === "function" ? await this.chat() : new Transcript();
-    const ids = [...new Set([...chat.messages.map((it) => it.id), ...chat.addedIds])];
+    // What an earlier deletion has hidden must stay hidden.
+    const hidden = this.#records.flatMap((it) => (it.type === "remove" && typeof this.history === "function" ? [it.id] : []));
+    const ids = [...new Set([...chat.messages.map((it) => it.id), ...chat.addedIds, ...hidden])];
     // Without its stream, the chat would look like one whose turns have expired, and whose waiting tools have not run.
     await server.erase(this.stream, { keepsFirst: ids.length > 0 });
     await this.read();
