@@ -145,7 +145,9 @@ pub mod testing {
 pub mod embed {
     #[cfg(not(target_family = "wasm"))]
     #[doc(hidden)]
-    pub use crate::log::{AppendQueue, AppendTarget, retention_interval};
+    pub use crate::log::{
+        AppendQueue, AppendTarget, Postponed, Subscribers, Waiting, retention_interval,
+    };
     #[doc(hidden)]
     pub use crate::log::{CommitBatching, ExternalSync};
     /// The checks that keep a wasm module from trapping for lack of memory.

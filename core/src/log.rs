@@ -44,6 +44,7 @@ pub use self::{
     shared::{
         awaited::queue::{AppendQueue, AppendTarget},
         background::retention_interval,
+        subscribers::{Postponed, Subscribers, Waiting},
     },
 };
 pub use self::{

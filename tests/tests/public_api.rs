@@ -39,7 +39,7 @@ fn host_is_as_listed() {
 }
 
 /// The methods and traits of `proglog::Log` that the log in the sandbox lacks.
-const ONLY_NATIVE: [&str; 11] = [
+const ONLY_NATIVE: [&str; 10] = [
     // These take a backend of the host.
     "open_files",
     "open_on",
@@ -52,8 +52,6 @@ const ONLY_NATIVE: [&str; 11] = [
     "ship_to",
     "ship_with",
     "undelivered",
-    // The last clone closes either log, but in the sandbox through a field.
-    "Drop",
 ];
 const ONLY_SANDBOXED: [&str; 2] = ["open_read_only_with_limits", "open_with_limits"];
 
@@ -67,9 +65,7 @@ fn the_sandboxed_log_has_the_same_signatures() {
         BTreeSet::from_iter(lines.into_iter().map(|(name, _)| name))
     };
     let named = |names: &[&str]| BTreeSet::from_iter(names.iter().map(|&it| it.to_owned()));
-    let mut only_native = only(&native, &sandboxed);
-    only_native.remove("drop");
-    assert_eq!(only_native, named(&ONLY_NATIVE));
+    assert_eq!(only(&native, &sandboxed), named(&ONLY_NATIVE));
     assert_eq!(only(&sandboxed, &native), named(&ONLY_SANDBOXED));
 }
 
@@ -77,8 +73,16 @@ fn the_sandboxed_log_has_the_same_signatures() {
 /// Declarations lose their module paths, and the backend as a type parameter.
 fn log_api(name: &str) -> BTreeSet<(String, String)> {
     const TYPES: [&str; 4] = ["Log", "Scan", "Subscription", "SubscriptionStream"];
-    // `proglog_engine` implements its own traits for the core's types, and marker traits are checked by the compiler.
-    const IGNORED: [&str; 4] = ["core::marker", "core::panic", "proglog_engine", "ErrorKind"];
+    // These traits are derived or implemented elsewhere for one of the logs. The tests of `either_import` use them.
+    const IGNORED: [&str; 7] = [
+        "core::clone",
+        "::clone(",
+        "::drop",
+        "core::marker",
+        "core::panic",
+        "proglog_engine",
+        "ErrorKind",
+    ];
     let is_name = |c: char| c.is_alphanumeric() || c == '_';
     let first_name = |text: &str| text.split(|c| !is_name(c)).next().unwrap().to_owned();
     let mut api = BTreeSet::new();

@@ -59,7 +59,11 @@ impl<B: Backend> Log<B> {
             let batch;
             (batch, rest) = rest.split_at(1 + later.iter().take_while(continues).count());
             let (start, end) = (first.offsets().start, batch[batch.len() - 1].offsets().end);
-            let later = rest.len() as u64;
+            let later = if cfg!(target_family = "wasm") {
+                rest.len() as u64
+            } else {
+                0
+            };
             self.shared
                 .appender
                 .append_frames(batch, start..end, later)?;

@@ -9,8 +9,10 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// An error from an operation on a log. Match on [`Error::kind`], not on the message text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}", .0.message)]
-pub struct Error(Box<Details>);
+#[error("{}", .details.message)]
+pub struct Error {
+    details: Box<Details>,
+}
 
 // A larger error would be copied at every return, even after a success.
 const _: () = assert!(size_of::<Result<()>>() == size_of::<usize>());
@@ -106,27 +108,28 @@ impl ErrorKind {
 impl Error {
     #[doc(hidden)]
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self(Box::new(Details {
+        let details = Box::new(Details {
             kind,
             message: message.into(),
             conflict: None,
             is_refusal: false,
             answer: None,
             fields: Fields::default(),
-        }))
+        });
+        Self { details }
     }
 
     /// Attaches the offsets or sequences of a conflict.
     #[doc(hidden)]
     pub fn with_conflict(mut self, conflict: Option<Conflict>) -> Self {
-        self.0.conflict = conflict;
+        self.details.conflict = conflict;
         self
     }
 
     /// Attaches the fields for [`Error::into_log_error`].
     #[doc(hidden)]
     pub fn with_fields(mut self, fields: Option<ErrorFields>) -> Self {
-        self.0.fields = Fields(fields.map(Box::new));
+        self.details.fields = Fields(fields.map(Box::new));
         self
     }
 
@@ -134,9 +137,11 @@ impl Error {
     /// with this error as its source.
     #[doc(hidden)]
     pub fn into_log_error(mut self, directory: &Path) -> proglog::Error {
-        match (self.0.fields.0.take(), self.0.kind) {
+        match (self.details.fields.0.take(), self.details.kind) {
             (Some(fields), _) => (*fields).into(),
-            (None, ErrorKind::InvalidArgument) => proglog::Error::InvalidArgument(self.0.message),
+            (None, ErrorKind::InvalidArgument) => {
+                proglog::Error::InvalidArgument(self.details.message)
+            }
             (None, ErrorKind::ReadOnly) => proglog::Error::ReadOnly,
             (None, ErrorKind::Closed) => proglog::Error::Closed,
             (None, _) => proglog::Error::Io {
@@ -155,27 +160,27 @@ impl Error {
     }
 
     pub(crate) fn with_advice(mut self, advice: &str) -> Self {
-        self.0.message += &format!("; {advice}");
+        self.details.message += &format!("; {advice}");
         self
     }
 
     /// Returns the kind of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
-        self.0.kind
+        self.details.kind
     }
 
     /// Sets the flag that [`Error::is_refusal`] returns.
     #[doc(hidden)]
     pub fn with_refusal(mut self, is_refusal: bool) -> Self {
-        self.0.is_refusal = is_refusal;
+        self.details.is_refusal = is_refusal;
         self
     }
 
     /// Returns `true` if the server definitely did not carry out the request. This is independent of the error's kind.
     #[doc(hidden)]
     pub fn is_refusal(&self) -> bool {
-        self.0.is_refusal
+        self.details.is_refusal
     }
 
     pub(crate) fn with_answer(
@@ -184,7 +189,7 @@ impl Error {
         kind: Option<String>,
         retry_after: Option<Duration>,
     ) -> Self {
-        self.0.answer = Some(Answer {
+        self.details.answer = Some(Answer {
             status,
             kind,
             retry_after,
@@ -195,20 +200,20 @@ impl Error {
     /// Returns the HTTP status, if a [`RemoteLog`](crate::RemoteLog) got an answer.
     #[must_use]
     pub fn status(&self) -> Option<u16> {
-        Some(self.0.answer.as_ref()?.status)
+        Some(self.details.answer.as_ref()?.status)
     }
 
     /// Returns the `kind` field of the server's response, such as `stream_full`. The field is more specific than
     /// [`Error::kind`]. Returns `None` unless the response came from a proglog server.
     #[must_use]
     pub fn server_kind(&self) -> Option<&str> {
-        self.0.answer.as_ref()?.kind.as_deref()
+        self.details.answer.as_ref()?.kind.as_deref()
     }
 
     /// Returns how long to wait before retrying, from the response's `Retry-After` header.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
-        self.0.answer.as_ref()?.retry_after
+        self.details.answer.as_ref()?.retry_after
     }
 
     /// Returns whether the same request to a server may succeed later.
@@ -218,14 +223,14 @@ impl Error {
             (Some(401 | 403 | 407), _) => false,
             // Retry any status that is not from proglog: a proxy may return anything while the server restarts.
             (Some(408 | 429 | 503), _) | (Some(_), None) => true,
-            _ => self.0.kind.leaves_outcome_unknown(),
+            _ => self.details.kind.leaves_outcome_unknown(),
         }
     }
 
     /// Returns the offsets or sequences of a conflict, for [`ErrorKind::Conflict`] and [`ErrorKind::SequenceConflict`].
     #[must_use]
     pub fn conflict(&self) -> Option<Conflict> {
-        self.0.conflict
+        self.details.conflict
     }
 }
 
@@ -241,7 +246,7 @@ impl From<proglog::Error> for Error {
 impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
         use ErrorKind as Kind;
-        let kind = match error.0.kind {
+        let kind = match error.details.kind {
             Kind::OffsetOutOfRange | Kind::Gap | Kind::NotFound => io::ErrorKind::NotFound,
             Kind::Corrupt => io::ErrorKind::InvalidData,
             Kind::Locked => io::ErrorKind::ResourceBusy,

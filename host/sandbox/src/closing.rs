@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use proglog::{Backend, FsBackend, system::MOVES_OPEN_FILES};
+use proglog::{Backend, FsBackend, Log};
 use proglog_engine::lock;
 
 use super::{guest::Guest, guest_log::Runner};
@@ -62,13 +62,7 @@ impl Runner {
             return Err(proglog::Error::ReadOnly.into());
         }
         // Remove the files even if the log is poisoned.
-        let removed = self.end_writing(|_| {
-            if !MOVES_OPEN_FILES {
-                // Windows keeps a directory while one of its files is open.
-                *lock(&self.guest) = None;
-            }
-            Ok(proglog::Log::<FsBackend>::remove_on(self.directory.host())?)
-        });
+        let removed = self.end_writing(|_| Ok(Log::<FsBackend>::remove_on(self.directory.host())?));
         removed.unwrap_or_else(|| Err(proglog::Error::Closed.into()))
     }
 
@@ -82,6 +76,10 @@ impl Runner {
             return None;
         }
         let closed = (self.check_open()).and_then(|()| self.change(Guest::stop_writing));
+        if let Err(error) = &closed {
+            // The guest may have refused without closing the log.
+            let _ = self.poison.set(error.clone());
+        }
         let guest = lock(&self.guest);
         self.directory.revoke();
         drop(guest);

@@ -22,6 +22,9 @@ const READ_BYTES_MAX: usize = 96 << 10;
 /// Number of bytes requested after a removal has made the last read useless. Each further read doubles the number.
 const READ_BYTES_MIN: usize = 4 << 10;
 
+/// A borrowed record, and the bytes that it lies in.
+pub(super) type Lent<'a> = (Record<&'a [u8]>, &'a Bytes);
+
 /// The final state of a closed log.
 pub(super) struct Closed {
     end: Offset,
@@ -148,9 +151,9 @@ impl<L: Deref<Target = WasmLog>> Cursor<L> {
         Some(self.lend()?.map(|(record, frames)| record.within(frames)))
     }
 
-    /// Like [`Cursor::take`], but borrows the record. Also returns the bytes that it lies in.
+    /// Like [`Cursor::take`], but borrows the record.
     #[inline(always)]
-    pub(super) fn lend(&mut self) -> Option<Result<(Record<&[u8]>, &Bytes)>> {
+    pub(super) fn lend(&mut self) -> Option<Result<Lent<'_>>> {
         match Record::next_in(&self.frames, &mut self.at)? {
             // Another writer has appended this record after the log was closed.
             Ok(record) if self.closed_at.is_some_and(|end| record.offset() >= end) => None,

@@ -46,9 +46,6 @@ pub(super) struct GuestDir {
 
 struct Shared {
     mode: Mode,
-    /// Performs the operations that the guest cannot do itself, such as syncing the directory. In [`Mode::Write`] it
-    /// also holds the directory's lock.
-    host: Arc<FsBackend>,
     entries: Dir,
     files: Files,
     /// The names in the directory when the guest began to list them.
@@ -64,6 +61,9 @@ struct Shared {
     sync_failure: OnceLock<io::Error>,
     is_revoked: Arc<AtomicBool>,
     removals: Arc<Removals>,
+    /// Performs the operations that the guest cannot do itself, such as syncing the directory. In [`Mode::Write`] it
+    /// also holds the directory's lock. Dropped last, because Windows can remove the directory only then.
+    host: Arc<FsBackend>,
 }
 
 /// The minimum size assumed for each file when computing a call's time limit. Even a small file takes time to open, and

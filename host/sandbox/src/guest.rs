@@ -17,11 +17,12 @@ use std::{
 
 use bytes::Bytes;
 use proglog::{
-    AgeClock, AppendOptions, Clock, Damaged, Drafts, Durability, Frames, FsBackend, GapCause,
-    Location, NewRecord, Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
-    system::AddressShare,
+    Access, AgeClock, AppendOptions, Backend, BackendFile, Clock, Damaged, Drafts, Durability,
+    Frames, FsBackend, GapCause, Location, NewRecord, Offset, Options, ProducerLast, Record,
+    Report, Retention, SegmentSummary, system::AddressShare,
 };
 use proglog_abi::{self as abi, Expected, Flags, Promise, Span};
+use proglog_engine::failed;
 use wasmtime::{Memory, Store, Trap, UpdateDeadline};
 
 use self::calls::{Exports, OpenParams};
@@ -652,7 +653,19 @@ impl Guest {
             && self.options.reduced_segment_bytes().is_some()
         {
             // The module does not know that large segments are spared, so give it the size of all that stay.
-            let segments = self.segments()?;
+            let mut segments = self.segments()?;
+            // A segment that the module could not open has the size 0. Too small a sum would remove records.
+            let files = self.store.data().directory.host();
+            for segment in segments
+                .iter_mut()
+                .filter(|it| it.store_bytes == 0 && it.next > it.base)
+            {
+                let name = format!("{}.store", segment.base);
+                let bytes = files.open(&name, Access::Read).and_then(|it| it.len());
+                let path = self.directory.join(name);
+                segment.store_bytes =
+                    bytes.map_err(|e| Fault::Refused(failed("open", &path, &e)))?;
+            }
             let sizes = || segments.iter().rev().map(|it| it.store_bytes);
             let kept = Retention::segments_kept::<Fault>(limit, true, sizes().map(Ok))?;
             bytes_max = Some(sizes().take(kept).fold(0, u64::saturating_add));

@@ -11,7 +11,7 @@ use std::{
 
 use proglog::{
     AppendOptions, Backend, Durability, Frames, GapCause, Location, NewRecord, Offset, Options,
-    Record, Retention, system::OwningProcess,
+    Record, Retention, embed::Postponed, system::OwningProcess,
 };
 use proglog_engine::{
     failed, forward, lock,
@@ -156,7 +156,10 @@ impl GuestLog {
         {
             return Err(error);
         }
-        runner.check_age();
+        // A forked child must not begin a segment for an append that may turn out to be empty or refused.
+        if runner.owner.is_current() {
+            runner.check_age();
+        }
         let ((output, ticket), has_rolled) = runner.change_quietly(|guest| {
             let names_made = runner.directory.names_made();
             let appended = call(guest);
@@ -340,8 +343,10 @@ impl Runner {
             Ok(result) => Ok(result),
             Err(Fault::Refused(error)) => Err(error),
             Err(Fault::Broken(reason)) => {
+                let _wakes = Postponed::begin();
                 drop(guest);
                 let outcome = self.restart(&mut slot, &reason);
+                drop(slot);
                 let message = format!("the wasm module was discarded: {reason}. {outcome}");
                 return Err(Error::new(ErrorKind::Trapped, message));
             }
@@ -540,11 +545,15 @@ impl Runner {
         }
     }
 
+    /// Poisons the log for a reason that the guest does not know.
+    pub(super) fn poison_with(&self, cause: String) {
+        let _ = self.poison.set(proglog::Error::Poisoned { cause }.into());
+        self.opener.changes.note();
+    }
+
     fn note_discarded(&self, reason: &str) {
         if self.opener.contract == Contract::Library && self.directory.mode() == Mode::Write {
-            let cause = format!("the wasm module was discarded: {reason}");
-            let _ = self.poison.set(proglog::Error::Poisoned { cause }.into());
-            self.opener.changes.note();
+            self.poison_with(format!("the wasm module was discarded: {reason}"));
         }
         RESTARTS.fetch_add(1, Relaxed);
         self.opener.restarts.fetch_add(1, Relaxed);

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use proglog::system::OwningProcess;
+use proglog::{embed::Postponed, system::OwningProcess};
 use proglog_engine::lock;
 
 /// Runs a task once a fixed interval has passed since the timer was armed. Its thread starts on first use, and again in
@@ -84,6 +84,7 @@ impl Timer {
             {
                 // Disarm first: work that arrives during the task needs another run.
                 is_armed.swap(repeats, SeqCst);
+                let _wakes = Postponed::begin();
                 task();
                 has_run = true;
             }

@@ -93,7 +93,15 @@ const SCENARIOS: [Scenario; 8] = [
 /// A scenario for what only `Log` and its sandboxed twin have. Its program takes the directory.
 type NativeScenario = (&'static str, fn(&str));
 
-const NATIVE: [NativeScenario; 4] = [
+const NATIVE: [NativeScenario; 6] = [
+    (
+        "a_child_appends_nothing_to_an_old_log",
+        native::nothing_in_child,
+    ),
+    (
+        "a_child_appends_nothing_to_an_old_log::sandboxed",
+        in_sandbox::nothing_in_child,
+    ),
     (
         "a_daemon_queues_appends_and_closes",
         native::queue_in_daemon,
@@ -131,6 +139,30 @@ macro_rules! daemons {
     ($name:ident, $log:ty) => {
         mod $name {
             use super::*;
+
+            pub(super) fn nothing_in_child(directory: &str) {
+                static NOW_MS: AtomicU64 = AtomicU64::new(1_800_000_000_000);
+                let options = Options::new()
+                    .retention(Retention::new().age_max(Duration::from_secs(8)))
+                    .clock(Clock::custom(|| NOW_MS.load(SeqCst)));
+                let log = <$log>::open(directory, options).unwrap();
+                append(&log, 1);
+                if fork() {
+                    NOW_MS.fetch_add(9000, SeqCst);
+                    log.append_batch::<&str>([]).unwrap();
+                    block_on(log.append_batch_async::<&str>([], AppendOptions::new())).unwrap();
+                    let if_empty = AppendOptions::new().expected_next_offset(0);
+                    log.append_with("no", if_empty).unwrap_err();
+                    // Wait for longer than timed retention would.
+                    std::thread::sleep(Duration::from_millis(1500));
+                    drop(log);
+                    process::exit(0);
+                }
+                append(&log, RECORDS - 1);
+                wait_for_child();
+                <$log>::open(directory, Options::new()).unwrap_err();
+                log.close().unwrap();
+            }
 
             pub(super) fn queue_in_daemon(directory: &str) {
                 let log = <$log>::open(directory, Options::new()).unwrap();

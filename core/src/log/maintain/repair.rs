@@ -12,6 +12,7 @@ use crate::{
     error::BoxedError,
     file_names::damaged_name,
     log::shared::recover::{OpenedLog, open_to_inspect, open_to_write},
+    memory,
     segment::{
         GAP_ENTRIES_MAX, Place, Rewritten, Segment, create_gap_segment, set_aside, sync_directory,
     },
@@ -108,15 +109,17 @@ impl Repair {
     }
 
     /// Records `file` as the location of the bytes removed from `segment`.
-    fn kept_in(&mut self, segment: Offset, file: &str) {
+    fn kept_in(&mut self, segment: Offset, file: &str) -> Result<(), BoxedError> {
         let lost = self.lost.iter_mut();
         let lost = lost.filter(|lost| lost.segment == segment);
         let lost = lost.filter_map(|lost| lost.bytes.as_mut());
         let others = self.set_aside.iter_mut();
         let others = others.filter(|other| other.segment == segment);
         for kept in lost.chain(others.map(|other| &mut other.bytes)) {
+            memory::require(file.len())?;
             kept.file.get_or_insert_with(|| file.to_owned());
         }
+        Ok(())
     }
 }
 
@@ -290,18 +293,17 @@ impl<'a, B: Backend> Repairing<'a, B> {
             repairing.last_sealed = Some((base, found.index));
             let is_whole = found.damage.is_empty() && found.torn_tail.is_none();
             if is_whole && found.index == IndexState::Sound {
+                memory::require(4 * size_of::<Offset>())?;
                 repairing.sound.insert(base, next);
             }
-            let plan = Plan::of(&found, next);
-            repairing.take(base, &plan);
-            Ok(())
+            repairing.take(base, &Plan::of(&found, next)?)
         })?;
         let active = self.verify(last, Place::Last)?;
         if !active.damage.is_empty() {
             // The repair trims and seals this segment before it scans it, and that scan can find more records.
-            self.found = Plan::of(&active, active.next).lost;
+            self.found = Plan::of(&active, active.next)?.lost;
             let sealed = found.active.verify_as_sealed()?;
-            self.take(last, &Plan::of(&sealed, found.active.next_offset()));
+            self.take(last, &Plan::of(&sealed, found.active.next_offset())?)?;
         }
         Ok(&self.repair)
     }
@@ -343,8 +345,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
             // Also check `is_free`: a subdirectory may have this name, and `names` lists only files.
             if !names.contains(&name) && is_free(self.backend, &name) {
                 set_aside(self.backend, base, &name)?;
-                self.repair.kept_in(base, &name);
-                return Ok(());
+                return self.repair.kept_in(base, &name);
             }
             n += 1;
         }
@@ -365,7 +366,11 @@ impl<'a, B: Backend> Repairing<'a, B> {
         Ok(())
     }
 
-    fn take(&mut self, base: Offset, plan: &Plan) {
+    fn take(&mut self, base: Offset, plan: &Plan) -> Result<(), BoxedError> {
+        memory::reserve(&mut self.repair.lost, plan.lost.len())?;
+        memory::reserve(&mut self.repair.set_aside, plan.set_aside.len())?;
+        memory::reserve(&mut self.repair.made, 1)?;
+        memory::reserve(&mut self.repair.rewritten, 1)?;
         let lost = plan.lost.iter().map(|lost| as_found(&self.found, lost));
         self.repair.lost.extend(lost);
         self.repair.set_aside.extend_from_slice(&plan.set_aside);
@@ -375,6 +380,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
         if plan.is_to_rewrite {
             self.repair.rewritten.push(base);
         }
+        Ok(())
     }
 
     fn verify(&self, base: Offset, place: Place) -> Result<SegmentReport, BoxedError> {
@@ -393,8 +399,8 @@ impl<'a, B: Backend> Repairing<'a, B> {
             // index to cover records that are missing after the segment.
             found.index = index;
         }
-        let plan = Plan::of(&found, next);
-        self.take(base, &plan);
+        let plan = Plan::of(&found, next)?;
+        self.take(base, &plan)?;
         // Create the gap's segment first. If this segment's index were shortened first, a crash in between could make
         // this segment look unsealed, and recovery would drop all later segments.
         if let Some(gap) = plan.gap_segment {
@@ -456,8 +462,10 @@ struct Plan {
 
 impl Plan {
     /// Plans the repair of a segment. `next` is the base of the next segment.
-    fn of(found: &SegmentReport, next: Offset) -> Self {
+    fn of(found: &SegmentReport, next: Offset) -> Result<Self, BoxedError> {
         let mut plan = Self::default();
+        memory::reserve(&mut plan.lost, found.damage.len())?;
+        memory::reserve(&mut plan.set_aside, found.damage.len() + 1)?;
         let base = found.base;
         for damage in &found.damage {
             let first = damage.first;
@@ -488,7 +496,7 @@ impl Plan {
         let Some(at_end) =
             at_end.filter(|lost| lost.end().is_none_or(|end| end == found.store_bytes))
         else {
-            return plan;
+            return Ok(plan);
         };
         // An index that points past the end of the store shows that the store was truncated. Otherwise this segment may
         // be intact, and the missing records belonged to segments that are gone.
@@ -500,7 +508,7 @@ impl Plan {
             let gap = Gap::new(at_end.first, at_end.last.next(), GapCause::Lost);
             plan.gap_segment = Some(gap);
         }
-        plan
+        Ok(plan)
     }
 }
 

@@ -36,18 +36,21 @@ impl<B: Backend> AwaitedAppends<B> {
         records: &[NewRecord<'_>],
         options: AppendOptions,
     ) -> Arc<Outcome> {
-        // Claim the log now, or a forked child's close would not wait for this append.
-        if !self.directory.status().owner().is_current() {
-            self.scheduler.claim();
-        }
         let outcome = Arc::<Outcome>::default();
         let mut append = Some(Queued::new(records, options, &outcome));
-        self.scheduler.sealer().submit(|has_appends| {
-            *has_appends = true;
-            if let Some(append) = append.take() {
-                self.queue.push(append);
-            }
-        });
+        // Claim the log now, or a forked child's close would not wait for this append. An empty batch claims nothing.
+        let owner = self.directory.status().owner();
+        if !owner.is_current() && !records.is_empty() {
+            self.scheduler.claim();
+        }
+        if owner.is_current() {
+            self.scheduler.sealer().submit(|has_appends| {
+                *has_appends = true;
+                if let Some(append) = append.take() {
+                    self.queue.push(append);
+                }
+            });
+        }
         if let Some(mut append) = append {
             let appended = if self.scheduler.sealer().lock().is_stopped {
                 let poisoned = self.directory.status().check_poisoned().err();

@@ -49,15 +49,15 @@ use crate::{
     },
 };
 
-pub(crate) use postponed::Postponed;
+pub use postponed::Postponed;
 #[cfg(any(not(target_family = "wasm"), feature = "stream"))]
-pub(crate) use waiting::Waiting;
+pub use waiting::Waiting;
 #[cfg(not(target_family = "wasm"))]
 pub(crate) use {postponed::wake_each, waiting::Sleeper};
 
 /// The subscriptions of a log.
 #[derive(Debug, Default)]
-pub(crate) struct Subscribers {
+pub struct Subscribers {
     /// The number of subscriptions that wait or are about to wait.
     waiting: AtomicUsize,
     wakers: Arc<Mutex<Wakers>>,
@@ -86,7 +86,7 @@ impl Subscribers {
     /// Wakes all waiting subscriptions, as soon as this thread has no [`Postponed`] guard. The caller must have
     /// published the change by a `SeqCst` operation.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
-    pub(crate) fn wake(&self) {
+    pub fn wake(&self) {
         if self.waiting.load(SeqCst) > 0 {
             self.wake_all();
         }
@@ -186,13 +186,15 @@ mod waiting {
 
     /// The registration of a waker, which is woken at most once. After registering, the caller must check for new
     /// records once more before it sleeps.
-    pub(crate) struct Waiting {
+    #[derive(Debug)]
+    pub struct Waiting {
         subscribers: Arc<Subscribers>,
         number: u64,
     }
 
     impl Waiting {
-        pub(crate) fn begin(subscribers: &Arc<Subscribers>, waker: Waker) -> Self {
+        /// Registers `waker` until this is dropped.
+        pub fn begin(subscribers: &Arc<Subscribers>, waker: Waker) -> Self {
             subscribers.waiting.fetch_add(1, SeqCst);
             let mut wakers = lock(&subscribers.wakers);
             let number = wakers.count;

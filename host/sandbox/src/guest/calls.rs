@@ -112,6 +112,10 @@ impl Guest {
 
     fn last_error_fields(&mut self) -> Result<Option<ErrorFields>> {
         let packed = self.call(|exports| &exports.last_error_fields, ())?;
+        if packed < 0 {
+            // The guest has no memory for them.
+            return Ok(None);
+        }
         let json = self
             .packed_bytes(packed)
             .filter(|it| it.len() <= MESSAGE_BYTES_MAX);

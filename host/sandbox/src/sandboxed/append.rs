@@ -7,7 +7,7 @@ use proglog::{
 };
 use proglog_engine::reopening::OpenLog;
 
-use super::{Log, Timer};
+use super::Log;
 use crate::guest::{Fault, Guest};
 
 /// # Appending
@@ -183,8 +183,9 @@ impl Log {
         records: &[NewRecord<'_>],
         how: AppendOptions,
     ) -> Result<Range<Offset>> {
+        let appended = self.shared().append(|log| log.append(records, how));
         self.arm_retainer();
-        self.shared().append(|log| log.append(records, how))
+        appended
     }
 
     fn append_encoded<T>(
@@ -193,7 +194,6 @@ impl Log {
         append: impl FnOnce(&mut Guest, AppendOptions) -> Result<T, Fault>,
         has_written: fn(&T) -> bool,
     ) -> Result<T> {
-        self.arm_retainer();
         self.shared().append(|log| {
             let appended = log.extend(|guest| {
                 let appended = guest.with_ticket(how, append)?;
@@ -201,6 +201,7 @@ impl Log {
                 Ok(appended)
             })?;
             log.sync_later(how.durability);
+            self.arm_retainer();
             Ok(appended)
         })
     }
@@ -211,19 +212,19 @@ impl Log {
         how: AppendOptions,
         output: fn(Range<Offset>) -> T,
     ) -> Appending<T> {
-        if let Some(log) = &self.shared().writer {
-            // Claim the log now, or a forked child's close would not wait for this append.
-            log.runner.owner.claim();
-        }
-        self.arm_retainer();
         let appending = self.shared().awaited.enqueue(records, how, output);
         self.handle.appender.arm();
+        self.arm_retainer();
         appending
     }
 
-    /// Starts timed retention again if a fork has lost its thread.
+    /// Starts timed retention again in a forked child that has taken over the log.
     #[inline]
     fn arm_retainer(&self) {
-        self.handle.retainer.iter().for_each(Timer::arm);
+        if let (Some(timer), Some(log)) = (&self.handle.retainer, &self.shared().writer)
+            && log.runner.owner.is_current()
+        {
+            timer.arm();
+        }
     }
 }

@@ -2,7 +2,10 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use proglog::{FsBackend, Options, Repair, Result, embed::retention_interval};
+use proglog::{
+    FsBackend, Options, Repair, Result,
+    embed::{Postponed, retention_interval},
+};
 
 use super::{Handle, Limits, Log, shared::Shared};
 use crate::{
@@ -88,7 +91,7 @@ impl Log {
         };
         let shared = Arc::new(open().map_err(|e| e.into_log_error(directory))?);
         let of_thread = Arc::clone(&shared);
-        let append = move || of_thread.awaited.finish(&*of_thread);
+        let append = move || of_thread.finish_awaited();
         let handle = Handle {
             appender: Timer::new("proglog-append", Duration::ZERO, append),
             retainer: age_max.map(|age_max| start_retainer(Arc::clone(&shared), age_max)),
@@ -114,7 +117,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::remove`].
     pub fn remove(self) -> Result<()> {
-        let shared = self.shared();
+        let (shared, _wakes) = (self.shared(), Postponed::begin());
         shared.awaited.finish(shared);
         shared.inspect(|log| log.runner.remove())
     }
@@ -142,6 +145,10 @@ impl Log {
 }
 
 fn start_retainer(shared: Arc<Shared>, age_max: Duration) -> Timer {
+    // Records may have expired while the log was closed.
+    if let Some(log) = &shared.writer {
+        log.runner.after_roll();
+    }
     // An error matters only if it poisons the log.
     let enforce = move || {
         let _ = shared.inspect(|log| {

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use proglog::{
     Durability, Frames, Limitation, Location, Offset, Record, Report, Result, SegmentSummary,
+    embed::Postponed,
 };
 
 use super::Log;
@@ -92,7 +93,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::refresh`].
     pub fn refresh(&self) -> Result<()> {
-        let shared = self.shared();
+        let (shared, _wakes) = (self.shared(), Postponed::begin());
         match self.is_read_only() {
             true => shared.wasm.refresh().map_err(|e| shared.error(e)),
             false => Ok(()),
@@ -117,7 +118,8 @@ impl Log {
         self.offset(&self.shared().durable, Guest::durable_offset)
     }
 
-    /// Describes each segment, like [`proglog::Log::segments`]. Returns none if the module cannot be started after a trap.
+    /// Describes each segment, like [`proglog::Log::segments`]. Returns none if the module has no memory for the list, or cannot be started
+    /// after a trap.
     #[must_use]
     pub fn segments(&self) -> Vec<SegmentSummary> {
         self.ask(Guest::segments).unwrap_or_default()

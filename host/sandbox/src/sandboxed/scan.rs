@@ -11,7 +11,7 @@ use proglog::{Damaged, Error, Offset, Record, Result};
 use super::Log;
 use crate::{
     ErrorKind, WasmLog,
-    cursor::Cursor,
+    cursor::{Cursor, Lent},
     guest::{Fault, Guest},
     scan::read_on,
     subscription::after_damage,
@@ -130,7 +130,7 @@ impl Scan<'_> {
     }
 
     #[inline(always)]
-    fn lend(&mut self) -> Option<Result<(Record<&[u8]>, &Bytes)>> {
+    fn lend(&mut self) -> Option<Result<Lent<'_>>> {
         if self.cursor.offset() >= self.end {
             return None;
         }

@@ -3,13 +3,14 @@
 use std::{
     io,
     ops::Range,
+    panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
     sync::{Arc, atomic::AtomicU64},
 };
 
 use proglog::{
     AppendOptions, Error, NewRecord, Offset, Report, Result,
-    embed::{AppendQueue, AppendTarget},
+    embed::{AppendQueue, AppendTarget, Postponed},
 };
 
 use crate::{
@@ -83,6 +84,7 @@ impl Shared {
     /// Runs a call that changes the log, unless the log is poisoned.
     #[inline]
     pub(super) fn write<T>(&self, call: impl FnOnce(&GuestLog) -> crate::Result<T>) -> Result<T> {
+        let _wakes = Postponed::begin();
         self.inspect(|log| {
             log.runner.check_host_state()?;
             call(log).map_err(|e| match e.kind() {
@@ -94,13 +96,25 @@ impl Shared {
     }
 
     pub(super) fn close(&self) -> Result<()> {
+        let _wakes = Postponed::begin();
         self.inspect(|log| {
-            // A forked child leaves the queue to its parent.
-            if log.runner.owner.is_current() {
+            // A forked child leaves the queue to its parent, unless it has added to it.
+            if self.awaited.is_of_this_process() {
                 self.awaited.finish(self);
             }
             log.runner.close_but_read()
         })
+    }
+
+    /// Carries out the awaited appends. Poisons the log if a clock or a waker panics, so that no future waits for ever.
+    pub(super) fn finish_awaited(&self) {
+        if catch_unwind(AssertUnwindSafe(|| self.awaited.finish(self))).is_err() {
+            if let Some(log) = &self.writer {
+                log.runner
+                    .poison_with("a thread panicked while doing background work".to_owned());
+            }
+            self.awaited.abandon();
+        }
     }
 }
 

@@ -94,16 +94,15 @@ mod stream {
     };
 
     use futures_core::Stream;
-    use proglog::{Next, Record, Result};
+    use proglog::{Next, Record, Result, embed::Waiting};
 
     use super::{Subscription, item_of};
-    use crate::changes::Registration;
 
     /// A [`Subscription`] as a [`Stream`], like a [`proglog::SubscriptionStream`]. Polling it calls the module, and so
     /// may wait for another thread's call.
     pub struct SubscriptionStream {
         subscription: Subscription,
-        registration: Option<Registration>,
+        registration: Option<Waiting>,
     }
 
     impl fmt::Debug for SubscriptionStream {
@@ -149,7 +148,7 @@ mod stream {
             let mut found = self.subscription.try_next();
             if matches!(found, Ok(Next::NotYet)) {
                 let changes = &self.subscription.0.log.inner.opener().changes;
-                let registration = Registration::new(changes, context.waker().clone());
+                let registration = Waiting::begin(&changes.streams, context.waker().clone());
                 // Check again, because a record may have come before the registration.
                 found = self.subscription.try_next();
                 if matches!(found, Ok(Next::NotYet)) {

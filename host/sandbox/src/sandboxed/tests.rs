@@ -163,3 +163,29 @@ fn the_guest_of_a_closed_log_cannot_write() -> Result<()> {
     assert_eq!(store(), before);
     Ok(())
 }
+
+#[test]
+fn retention_removes_nothing_for_lack_of_memory() -> Result<()> {
+    let options = Options::new()
+        .durability(Durability::Written)
+        .retention(Retention::new().bytes_max(8 << 20))
+        .open_segments_max(std::num::NonZero::<u8>::MIN);
+    for kib in (2048..2900).step_by(256) {
+        let directory = tempdir().unwrap();
+        let log = proglog::Log::open(&directory, options.clone())?;
+        for bytes in [900_000, 900_000, 900_000, 900_000, 200_000, 1] {
+            log.append(&vec![1; bytes])?;
+        }
+        log.close()?;
+        let mut limits = Limits::of(&options);
+        limits.memory_bytes_max = kib << 10;
+        let log = Log::open_with_limits(&directory, options.clone(), limits)?;
+        // Use up the memory. Any of these calls may be refused.
+        let _ = log.enforce_retention();
+        let _ = (0..30).try_for_each(|_| log.append_batch(vec![""; 1000]).map(drop));
+        let _ = log.read_batch(Offset(6), 600_000);
+        let _ = log.enforce_retention();
+        assert_eq!(log.lowest_offset(), Offset(0), "{kib} KiB");
+    }
+    Ok(())
+}

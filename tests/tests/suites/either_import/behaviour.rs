@@ -3,13 +3,19 @@
 use std::{
     fs, io,
     num::NonZero,
-    sync::atomic::{AtomicU64, Ordering::SeqCst},
+    pin::Pin,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+        mpsc,
+    },
+    task::{Context, Wake, Waker},
     thread,
     time::{Duration, Instant},
 };
 
 use futures_lite::{
-    StreamExt,
+    Stream, StreamExt,
     future::{block_on, poll_once},
 };
 use tempfile::{TempDir, tempdir};
@@ -260,9 +266,9 @@ fn a_snapshot_has_buffered_records_and_outlives_a_removal() -> Result<()> {
     ));
     let (clone, subscription) = (log.clone(), log.subscribe(Offset(3)));
     log.remove()?;
-    assert!(!directory.exists());
     assert_eq!(subscription.count(), 0);
     assert!(matches!(clone.remove(), Err(Error::Closed)));
+    assert!(!directory.exists());
 
     let reader = Log::open_read_only(&copy, Options::new())?;
     let mut seen = 0;
@@ -306,4 +312,80 @@ fn a_directory_that_cannot_be_used_gives_the_same_errors() {
     assert!(!missing.exists());
     let locked = Log::repair(&directory, Options::new()).unwrap_err();
     assert!(matches!(&locked, Error::Locked { directory: name } if directory.path() == name));
+}
+
+/// A waker that runs a function when it is first woken.
+struct RunOnWake(Mutex<Option<Box<dyn FnOnce() + Send>>>);
+
+impl Wake for RunOnWake {
+    fn wake(self: Arc<Self>) {
+        let run = self.0.lock().unwrap().take();
+        run.into_iter().for_each(|run| run());
+    }
+}
+
+#[test]
+fn the_waker_of_a_stream_may_append_and_close() {
+    let changes: [fn(&Log); 3] = [
+        |log| drop(log.append("a")),
+        |log| drop(log.append_async("a")),
+        |log| drop(log.truncate_after(Offset(0))),
+    ];
+    for change in changes {
+        let (_directory, log) = open(Options::new());
+        log.append_batch(["a", "b"]).unwrap();
+        let mut stream = log.subscribe(Offset(2)).into_stream();
+        let (clone, (sender, closed)) = (log.clone(), mpsc::channel());
+        let run = move || {
+            sender
+                .send(clone.append("c").and_then(|_| clone.close()))
+                .unwrap()
+        };
+        let waker = Waker::from(Arc::new(RunOnWake(Mutex::new(Some(Box::new(run))))));
+        assert!(
+            Pin::new(&mut stream)
+                .poll_next(&mut Context::from_waker(&waker))
+                .is_pending()
+        );
+        let changing = thread::spawn(move || change(&log));
+        closed
+            .recv_timeout(Duration::from_secs(60))
+            .unwrap()
+            .unwrap();
+        changing.join().unwrap();
+    }
+}
+
+#[test]
+fn a_panic_in_an_awaited_append_poisons_the_log() {
+    static PANICS: AtomicBool = AtomicBool::new(false);
+    let (_directory, log) = open(Options::new().clock(Clock::custom(|| {
+        assert!(!PANICS.swap(false, SeqCst), "the clock is broken");
+        1_800_000_000_000
+    })));
+    PANICS.store(true, SeqCst);
+    assert!(matches!(
+        block_on(log.append_async("a")),
+        Err(Error::Poisoned { .. })
+    ));
+    assert!(matches!(
+        block_on(log.append_async("b")),
+        Err(Error::Poisoned { .. })
+    ));
+    assert!(matches!(log.check_poisoned(), Err(Error::Poisoned { .. })));
+}
+
+#[test]
+fn records_that_have_expired_while_the_log_was_closed_are_removed() -> Result<()> {
+    static NOW_MS: AtomicU64 = AtomicU64::new(1_800_000_000_000);
+    let options = Options::new().clock(Clock::custom(|| NOW_MS.load(SeqCst)));
+    let (directory, log) = open(options.clone().segment_bytes_max(1));
+    log.append("old")?;
+    NOW_MS.fetch_add(4_000_000, SeqCst);
+    log.append("new")?;
+    log.close()?;
+    let hour = Retention::new().age_max(Duration::from_secs(3600));
+    Log::open(&directory, options.retention(hour))?.close()?;
+    assert_eq!(text(Log::open(&directory, Options::new())?.scan(..)), "new");
+    Ok(())
 }

@@ -204,7 +204,7 @@ impl<B: Backend> Appender<B> {
 }
 
 #[cfg(not(target_family = "wasm"))]
-impl<B: Backend> crate::embed::AppendTarget for Appender<B> {
+impl<B: Backend> crate::log::shared::awaited::queue::AppendTarget for Appender<B> {
     type Pending = PendingAppend<B>;
 
     fn begin(&self, records: &[NewRecord<'_>], options: AppendOptions) -> Result<Self::Pending> {

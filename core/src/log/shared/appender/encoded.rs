@@ -47,7 +47,7 @@ impl<B: Backend> Appender<B> {
     }
 
     /// Appends frames, which cover these offsets, to one segment. Does not sync them. Also reserves the memory for
-    /// `later` more frames, so that a lack of it refuses the first batch of a call, not a later one.
+    /// `later` more frames, so that a lack of it usually refuses the first batch of a call, not a later one.
     pub(crate) fn append_frames(
         &self,
         frames: &[Frame],

@@ -18,6 +18,7 @@ use crate::{
             Ordering::{Acquire, Relaxed, Release},
         },
         lock,
+        process::OwningProcess,
     },
 };
 
@@ -43,6 +44,8 @@ pub struct AppendQueue<P> {
     queued: Mutex<Queue>,
     /// The memory of all these appends. It is 0 only if there is no append.
     bytes: AtomicU64,
+    /// The process that has last added an append.
+    process: OwningProcess,
 }
 
 #[derive(Default)]
@@ -59,6 +62,7 @@ impl<P> Default for AppendQueue<P> {
             appended: Mutex::default(),
             queued: Mutex::default(),
             bytes: 0.into(),
+            process: OwningProcess::default(),
         }
     }
 }
@@ -76,7 +80,13 @@ impl<P> AppendQueue<P> {
         self.bytes.load(Acquire)
     }
 
+    /// Returns `false` in a forked child that has added no append.
+    pub fn is_of_this_process(&self) -> bool {
+        self.process.is_current()
+    }
+
     pub(crate) fn push(&self, mut append: Queued) {
+        self.process.claim();
         self.bytes.fetch_add(append.bytes(), Relaxed);
         let mut queue = lock(&self.queued);
         if let Some((outcome, kind)) = &queue.refused
@@ -140,7 +150,7 @@ impl<P> AppendQueue<P> {
     }
 
     /// Fails all appends, after a panic.
-    pub(crate) fn abandon(&self) {
+    pub fn abandon(&self) {
         let mut appended = lock(&self.appended);
         let mut all = mem::take(&mut lock(&self.queued).appends);
         all.extend(appended.drain(..).map(|(append, _)| append));

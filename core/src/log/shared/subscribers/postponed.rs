@@ -20,10 +20,14 @@ crate::sync::thread_local! {
 }
 
 /// Postpones this thread's wake-ups until its last such guard is dropped. Create it before taking a lock.
-pub(crate) struct Postponed(PhantomData<*const ()>);
+#[derive(Debug)]
+pub struct Postponed(PhantomData<*const ()>);
 
 impl Postponed {
-    pub(crate) fn begin() -> Self {
+    /// Begins to postpone.
+    #[inline]
+    #[must_use]
+    pub fn begin() -> Self {
         GUARDS.set(GUARDS.get() + 1);
         Self(PhantomData)
     }

@@ -102,7 +102,11 @@ impl Directory {
             .all(|name| name == LOCK_FILE || is_garbage(name))
         {
             unlink(&path.join(LOCK_FILE))?;
-            super::remove_if_empty(path)?;
+            match super::remove_if_empty(path) {
+                // The sandbox keeps the directory open until it is dropped.
+                Err(e) if e.raw_os_error() == Some(ERROR_SHARING_VIOLATION.cast_signed()) => {}
+                removed => removed?,
+            }
             self.is_doomed.store(path.exists(), Relaxed);
         }
         Ok(())
