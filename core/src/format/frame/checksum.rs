@@ -12,7 +12,7 @@ pub(super) use self::simd::checksum;
 
 #[cfg(all(target_os = "wasi", target_feature = "simd128"))]
 mod simd {
-    use std::{arch::wasm32::*, array};
+    use std::arch::wasm32::*;
 
     use xxhash_rust::{const_xxh3::const_custom_default_secret, xxh3::xxh3_64};
 
@@ -84,19 +84,30 @@ mod simd {
     #[inline(always)]
     fn accumulate(lanes: Lanes, stripe: &[u8; STRIPE_BYTES], secret: Lanes) -> Lanes {
         let input = load(stripe);
-        let keyed = xor(input, secret);
-        array::from_fn(|n| {
-            // Shuffle two vectors at once. The compiler shares these steps between both.
-            let (first, second) = (keyed[n & !1], keyed[n | 1]);
-            let low = u32x4_shuffle::<0, 2, 4, 6>(first, second);
-            let high = u32x4_shuffle::<1, 3, 5, 7>(first, second);
-            let product = match n % 2 {
-                0 => u64x2_extmul_low_u32x4(low, high),
-                _ => u64x2_extmul_high_u32x4(low, high),
-            };
-            let swapped = u64x2_shuffle::<1, 0>(input[n], input[n]);
-            u64x2_add(lanes[n], u64x2_add(product, swapped))
-        })
+        let [a, b, c, d] = xor(input, secret);
+        let ([a, b], [c, d]) = (multiply_halves(a, b), multiply_halves(c, d));
+        [
+            add_swapped(lanes[0], a, input[0]),
+            add_swapped(lanes[1], b, input[1]),
+            add_swapped(lanes[2], c, input[2]),
+            add_swapped(lanes[3], d, input[3]),
+        ]
+    }
+
+    /// Multiplies the two halves of each lane.
+    #[inline(always)]
+    fn multiply_halves(a: v128, b: v128) -> [v128; 2] {
+        let low = u32x4_shuffle::<0, 2, 4, 6>(a, b);
+        let high = u32x4_shuffle::<1, 3, 5, 7>(a, b);
+        [
+            u64x2_extmul_low_u32x4(low, high),
+            u64x2_extmul_high_u32x4(low, high),
+        ]
+    }
+
+    #[inline(always)]
+    fn add_swapped(sum: v128, product: v128, input: v128) -> v128 {
+        u64x2_add(sum, u64x2_add(product, u64x2_shuffle::<1, 0>(input, input)))
     }
 
     #[inline(always)]
@@ -155,7 +166,12 @@ mod simd {
     }
 
     #[inline(always)]
-    fn xor(a: Lanes, b: Lanes) -> Lanes {
-        array::from_fn(|n| v128_xor(a[n], b[n]))
+    fn xor([a, b, c, d]: Lanes, [e, f, g, h]: Lanes) -> Lanes {
+        [
+            v128_xor(a, e),
+            v128_xor(b, f),
+            v128_xor(c, g),
+            v128_xor(d, h),
+        ]
     }
 }
