@@ -273,6 +273,10 @@ impl<B: Backend> Segments<B> {
     /// Closes the first `count` segments of `old`, which the current list no longer has. Waits for a thread that is
     /// opening one, because it may write the index.
     pub(crate) fn close_first(&self, old: &SegmentList<B>, count: usize) {
+        // Removing nothing must not make a forked child the owner.
+        if count == 0 {
+            return;
+        }
         (self.begin_removal().opened).retain(|entry| entry.base >= old.bases()[count]);
         old.entries()[..count]
             .iter()
