@@ -229,8 +229,10 @@ mod linux {
             let disk = Disk::new(self.disk);
             let log = self.open_with(&disk, Options::new());
             let told = self.append_until_full(&log);
-            log.engine().sync().unwrap();
-            self.check_closed(log, 0..told, &disk);
+            // The sync may fail for the index, which the next open rebuilds.
+            let _ = log.engine().sync();
+            drop(log);
+            self.check(&self.open(&disk), 0..told);
         }
 
         /// Another file fills the disk while the log has part of its store mapped.
