@@ -35,6 +35,10 @@ pub(super) mod segments;
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 mod space;
 mod status;
+#[cfg_attr(
+    target_family = "wasm",
+    allow(unreachable_pub, reason = "only the sandbox's host needs some of it")
+)]
 pub(super) mod subscribers;
 pub(super) mod truncator;
 mod worker;

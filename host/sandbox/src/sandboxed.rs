@@ -28,7 +28,11 @@ mod subscription;
 #[cfg(test)]
 mod tests;
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    panic::{RefUnwindSafe, UnwindSafe},
+    sync::Arc,
+};
 
 #[doc(no_inline)]
 pub use proglog::*;
@@ -71,6 +75,18 @@ impl Log {
         &self.handle.shared
     }
 }
+
+// A panic during a call discards the guest and poisons the log, so no later call sees a broken state.
+impl UnwindSafe for Log {}
+impl RefUnwindSafe for Log {}
+impl UnwindSafe for Scan<'_> {}
+impl RefUnwindSafe for Scan<'_> {}
+impl UnwindSafe for Subscription {}
+impl RefUnwindSafe for Subscription {}
+#[cfg(feature = "stream")]
+impl UnwindSafe for SubscriptionStream {}
+#[cfg(feature = "stream")]
+impl RefUnwindSafe for SubscriptionStream {}
 
 impl fmt::Debug for Log {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

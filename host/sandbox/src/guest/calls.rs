@@ -1,5 +1,7 @@
 //! Calls the module's exports, checks their results, and passes bytes through the module's memory.
 
+use std::io;
+
 use proglog::Offset;
 use proglog_abi::{self as abi, Conflict, ErrorFields, Span, Status};
 use serde::de::DeserializeOwned;
@@ -121,6 +123,11 @@ impl Guest {
             .filter(|it| it.len() <= MESSAGE_BYTES_MAX);
         let fields = json.and_then(|json| serde_json::from_slice(json).ok());
         let mut fields = fields.ok_or_else(|| returned("an error's fields that cannot be read"))?;
+        if let Some(ErrorFields::Io { kind, message, .. }) = &mut fields
+            && kind == "OutOfMemory"
+        {
+            *message = self.memory_advice();
+        }
         let texts = match &mut fields {
             Some(ErrorFields::Io { file, message, .. }) => vec![file, message],
             Some(ErrorFields::Poisoned { cause }) => vec![cause],
@@ -130,6 +137,13 @@ impl Guest {
             *text = self.with_real_path(text);
         }
         Ok(fields)
+    }
+
+    fn memory_advice(&self) -> String {
+        let limit = self.limits.memory_bytes_max;
+        format!(
+            "the sandbox has reached its limit of {limit} bytes; raise Limits::memory_bytes_max"
+        )
     }
 
     fn packed_bytes(&self, packed: i64) -> Option<&[u8]> {
@@ -180,22 +194,27 @@ impl Guest {
 
     /// Returns a buffer of `bytes` bytes in the guest's memory.
     pub(super) fn request(&mut self, bytes: u64) -> Result<Span> {
-        let too_large = |bytes_max, advice: &str, why: String| {
-            let (what, advice) = ("a batch".to_owned(), advice.to_owned());
-            let fields = ErrorFields::TooLarge {
-                what,
-                bytes,
-                bytes_max,
-                advice,
-            };
+        let too_large = |why: String, fields| {
             Fault::Refused(Error::new(ErrorKind::TooLarge, why).with_fields(Some(fields)))
         };
         let Ok(len @ ..=abi::BUFFER_BYTES_MAX) = u32::try_from(bytes) else {
-            let (bytes_max, advice) = (abi::BUFFER_BYTES_MAX, "; append fewer records at a time");
+            let (bytes_max, advice) = (
+                abi::BUFFER_BYTES_MAX.into(),
+                "; append fewer records at a time",
+            );
             let why = format!(
                 "a request of {bytes} bytes exceeds the wasm engine's limit of {bytes_max}{advice}"
             );
-            return Err(too_large(bytes_max.into(), advice, why));
+            let (what, advice) = ("a batch".to_owned(), advice.to_owned());
+            return Err(too_large(
+                why,
+                ErrorFields::TooLarge {
+                    what,
+                    bytes,
+                    bytes_max,
+                    advice,
+                },
+            ));
         };
         if self.request.len < len {
             self.release_request()?;
@@ -208,8 +227,10 @@ impl Guest {
                 let why = format!(
                     "the wasm module cannot allocate {bytes} bytes: its memory limit is {limit} bytes"
                 );
-                let advice = " with its present memory; raise Limits::memory_bytes_max";
-                return Err(too_large(u64::from(grown / 2), advice, why));
+                let source = io::Error::new(io::ErrorKind::OutOfMemory, self.memory_advice());
+                let fields =
+                    ErrorFields::io("allocate memory for", format!("{bytes} bytes"), &source);
+                return Err(too_large(why, fields));
             }
             let request = Span { ptr, len: grown };
             self.span_mut(request)?;

@@ -4,11 +4,16 @@ use std::ops::Range;
 
 use proglog::{
     AppendOptions, Appending, Frames, GapCause, NewRecord, Offset, ProducerLast, Result,
+    embed::Drafts,
 };
 use proglog_engine::reopening::OpenLog;
 
 use super::Log;
-use crate::guest::{Fault, Guest};
+use crate::{
+    ErrorKind,
+    guest::{Fault, Guest},
+    guest_log::GuestLog,
+};
 
 /// # Appending
 impl Log {
@@ -183,7 +188,12 @@ impl Log {
         records: &[NewRecord<'_>],
         how: AppendOptions,
     ) -> Result<Range<Offset>> {
-        let appended = self.shared().append(|log| log.append(records, how));
+        let appended = self.shared().append(|log| {
+            log.append(records, how).map_err(|e| match e.kind() {
+                ErrorKind::TooLarge => too_large(records, log).unwrap_or(e),
+                _ => e,
+            })
+        });
         self.arm_retainer();
         appended
     }
@@ -227,4 +237,15 @@ impl Log {
             timer.arm();
         }
     }
+}
+
+/// Returns the log's own error for records above its limits, which may be too large to even reach the module.
+#[cold]
+fn too_large(records: &[NewRecord<'_>], log: &GuestLog) -> Option<crate::Error> {
+    let next = log.call(Guest::end).ok()?;
+    Some(
+        Drafts::new(records, next, &log.runner.options)
+            .err()?
+            .into(),
+    )
 }

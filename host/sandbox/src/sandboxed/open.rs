@@ -16,6 +16,9 @@ use crate::{
     timer::Timer,
 };
 
+/// The module needs about this much memory to open a log.
+const MEMORY_BYTES_MIN: u64 = 2 << 20;
+
 /// # Opening and closing
 impl Log {
     /// Opens the log in a directory for reading and appending, like [`proglog::Log::open`]. The sandbox gets the limits
@@ -43,7 +46,7 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Those of [`Log::open`].
+    /// Those of [`Log::open`]. [`Error::InvalidArgument`](proglog::Error::InvalidArgument) also for a memory limit below 2 MiB.
     ///
     /// # Example
     ///
@@ -81,6 +84,12 @@ impl Log {
     }
 
     fn open_in(directory: &Path, mode: Mode, options: Options, limits: Limits) -> Result<Self> {
+        if limits.memory_bytes_max < MEMORY_BYTES_MIN {
+            return Err(proglog::Error::InvalidArgument(format!(
+                "Limits::memory_bytes_max is {}; give at least {MEMORY_BYTES_MIN}",
+                limits.memory_bytes_max
+            )));
+        }
         let age_max = options.retention.age_max.filter(|_| mode == Mode::Write);
         let open = || {
             let opener = GuestOpener::of_log(directory, &options, limits, Contract::Library)?;

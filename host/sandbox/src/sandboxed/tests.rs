@@ -134,13 +134,28 @@ fn a_record_above_the_memory_limit_is_refused_without_a_loss() -> Result<()> {
     let log = Log::open_with_limits(&directory, options, limits)?;
     log.append("a")?;
     let refused = log.append(&vec![0; 5 << 20]).unwrap_err();
-    assert!(matches!(refused, Error::TooLarge { .. }), "{refused}");
+    assert!(
+        matches!(&refused, Error::Io { source, .. } if source.kind() == std::io::ErrorKind::OutOfMemory)
+    );
     assert!(
         refused.to_string().contains("memory_bytes_max"),
         "{refused}"
     );
+    let refused = log.append(&vec![0; 17 << 20]).unwrap_err();
+    assert!(matches!(
+        refused,
+        Error::TooLarge {
+            what: "a record",
+            bytes_max: 16_777_216,
+            ..
+        }
+    ));
     assert_eq!(log.append("b")?, Offset(1));
-    log.close()
+    log.close()?;
+    limits.memory_bytes_max = 1 << 20;
+    let refused = Log::open_with_limits(&directory, Options::new(), limits);
+    assert!(matches!(refused, Err(Error::InvalidArgument(_))));
+    Ok(())
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! What the documentation of `Log` promises, beyond the methods of `Engine`.
 
 use std::{
-    fs, io,
+    io,
     num::NonZero,
+    panic::{RefUnwindSafe, UnwindSafe},
     pin::Pin,
     sync::{
         Arc, Mutex,
@@ -21,8 +22,8 @@ use futures_lite::{
 use tempfile::{TempDir, tempdir};
 
 use super::api::{
-    AppendOptions, Appending, Clock, Durability, Error, Log, NewRecord, Next, Offset, Options,
-    Record, Result, Retention, Scan, Subscription,
+    AppendOptions, Appending, Clock, Durability, Error, Log, NewRecord, Offset, Options, Record,
+    Result, Retention, Scan, Subscription,
 };
 
 fn open(options: Options) -> (TempDir, Log) {
@@ -38,7 +39,7 @@ fn text(records: impl Iterator<Item = Result<Record>>) -> String {
 
 #[test]
 fn handles_and_iterators_can_move_between_threads() {
-    fn is_shareable<T: Send + Sync + Unpin + std::fmt::Debug>() {}
+    fn is_shareable<T: Send + Sync + Unpin + UnwindSafe + RefUnwindSafe + std::fmt::Debug>() {}
     is_shareable::<Log>();
     is_shareable::<Scan<'_>>();
     is_shareable::<Subscription>();
@@ -187,6 +188,10 @@ fn appends_refreshes_and_a_close_wake_a_stream() -> Result<()> {
 #[test]
 #[cfg(unix)]
 fn a_failed_sync_poisons_the_log_until_it_is_opened_again() -> Result<()> {
+    use std::fs;
+
+    use super::api::Next;
+
     let root = tempdir().unwrap();
     let (directory, moved) = (root.path().join("log"), root.path().join("moved"));
     let log = Log::open(&directory, Options::new())?;
