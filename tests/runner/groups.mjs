@@ -22,7 +22,7 @@ export const GROUPS = {
     tools: ["firefox", "proxies", "openssl"],
     firefox: ["package", "replica_tabs", "offline", "ship", "tabs", "order", "private"],
   },
-  chromium: { tools: ["chromium"], files: ["page", "page_streams", "tabs", "moments", "phone", "ship", "bench"] },
+  chromium: { tools: ["chromium"], files: ["page", "page_streams", "tabs", "moments", "phone", "failures", "ship", "bench"] },
   webkit: { tools: ["webkit"], files: ["webkit"] },
   apps: {
     tools: ["chromium", "proxies", "openssl", "python", "nats", "postgres"],

@@ -1,7 +1,7 @@
 // Validates the arguments of the public methods, in both browsers and Node.js.
 
 import { isBytes, toBytes } from "../frame.js";
-import { ProglogError } from "./error.js";
+import { ProglogError, isOutOfMemory, toProglogError } from "./error.js";
 import { newBlob } from "./support.js";
 
 /** The names of the options of `Log.open` in both browsers and Node.js. */
@@ -116,7 +116,7 @@ export function asArgument(task) {
   try {
     return task();
   } catch (error) {
-    throw invalid(/** @type {Error} */ (error).message);
+    throw isOutOfMemory(error) ? toProglogError(error) : invalid(/** @type {Error} */ (error).message);
   }
 }
 

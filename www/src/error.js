@@ -19,6 +19,10 @@ export const NOT_WRITTEN = ["Poisoned", "StorageFull", "Io"];
 /** Matches the snake_case option names in the Rust core's error messages. */
 const CORE_OPTION = /\b((segment|index|record|memory)_bytes_max|initial_offset|tombstones_kept_ms)\b/g;
 
+/** Matches how the module, the JavaScript engines and Node.js report a lack of memory. None of them has a code for it. */
+const NO_MEMORY = /(^|: )out of memory($|[:;.])|^array buffer allocation failed|^failed to allocate memory|could not allocate memory|^ENOMEM:/i;
+export const MEMORY_ADVICE = "use smaller batches, remove old records, or close other logs, and try again";
+
 /** Thrown when a call fails. Code should check `kind`; the message is for people, and says what to do. */
 export class ProglogError extends Error {
   /**
@@ -49,6 +53,12 @@ export function sendError(error) {
   const { kind, message, conflict } = /** @type {{ kind?: Kind, message?: string, conflict?: unknown }} */ (error ?? {});
   /** @type {SentError} */
   const sent = { kind: kind ?? "Io", message: message ?? `${error}` };
+  if (sent.kind === "Io" && isOutOfMemory(error)) return { kind: "OutOfMemory", message: `${sent.message}; ${MEMORY_ADVICE}` };
+  if (error instanceof Error && error.name === "RuntimeError") return sendError(trapped(sent.message));
+  if (error instanceof Error && error.name === "SecurityError") {
+    const advice = "allow cookies and site data for it, or open it in its own tab instead of a frame; a replica can use the option `memory`";
+    return { kind: "Unsupported", message: `the browser blocks this page's storage (${message}); ${advice}` };
+  }
   if (Array.isArray(conflict)) {
     const [first, second] = conflict;
     sent.conflict =
@@ -62,6 +72,37 @@ export function sendError(error) {
 /** @param {SentError} sent */
 export function receiveError({ kind, message, conflict }) {
   return new ProglogError(kind, message, conflict);
+}
+
+/** @param {unknown} error */
+export function toProglogError(error) {
+  return receiveError(sendError(error));
+}
+
+/** Returns whether an error of the module or of the engine reports a lack of memory. @param {unknown} error */
+export function isOutOfMemory(error) {
+  return NO_MEMORY.test(/** @type {Error | undefined} */ (error)?.message ?? `${error}`);
+}
+
+/** Returns the error to report if the module could not start for lack of memory. @param {unknown} error */
+export function instanceOutOfMemory(error) {
+  if (!isOutOfMemory(error)) return undefined;
+  return new ProglogError("OutOfMemory", "there is no memory for another wasm instance, and each open log needs one; close logs that you do not need, and try again");
+}
+
+/** @type {((error: ProglogError) => void) | undefined} */
+let trapListener;
+
+/** Sets the function that is told of each trap of the wasm module in this thread. @param {(error: ProglogError) => void} listener */
+export function onTrap(listener) {
+  trapListener = listener;
+}
+
+/** Returns the error for a trap of the wasm module, and tells the listener. @param {string} cause */
+export function trapped(cause) {
+  const error = new ProglogError("Poisoned", `the wasm module failed, which is a bug in proglog: ${cause}; open the log again`);
+  trapListener?.(error);
+  return error;
 }
 
 /** The file that marks a log of a newer format; see core/FORMAT.md. */

@@ -2,7 +2,7 @@
 
 import { LENGTH_BYTES } from "../frame.js";
 import { invalid } from "./check.js";
-import { ProglogError, receiveError, sendError } from "./error.js";
+import { ProglogError, receiveError, sendError, trapped } from "./error.js";
 import { check, openHandle, unpack, withBytes } from "./exports.js";
 
 /** @typedef {import("./exports.js").Exports} Exports */
@@ -231,11 +231,7 @@ export class ExportedLog {
       return call();
     } catch (error) {
       if (error instanceof ProglogError) throw error;
-      if (error instanceof WebAssembly.RuntimeError) {
-        const words = this.#runner.lastWords || error.message;
-        const message = `the wasm module failed, which is a bug in proglog: ${words}; open the log again`;
-        throw (this.#failure = new ProglogError("Poisoned", message));
-      }
+      if (error instanceof WebAssembly.RuntimeError) throw (this.#failure = trapped(this.#runner.lastWords || error.message));
       const { message, ...sent } = sendError(error);
       throw receiveError({ ...sent, message: message.replaceAll(this.#name, this.#runner.directory) });
     }

@@ -2,7 +2,7 @@
 
 import { toBytes } from "../frame.js";
 import { checkDurability } from "./check.js";
-import { ProglogError } from "./error.js";
+import { MEMORY_ADVICE, ProglogError } from "./error.js";
 
 /**
  * The module's raw exports that this package calls. A function that returns bytes gives their place as
@@ -101,14 +101,25 @@ export function withBytes(exports, bytes, call) {
   const { length } = bytes;
   // The module cannot allocate 0 bytes, and needs no buffer for them.
   if (length === 0) return call(0, 0);
-  const pointer = exports.alloc(length) >>> 0;
-  if (pointer === 0) throw new ProglogError("OutOfMemory", `the wasm module has no memory left for ${length} bytes`);
+  const pointer = allocate(exports, length);
   try {
     new Uint8Array(exports.memory.buffer, pointer, length).set(bytes);
     return call(pointer, length);
   } finally {
     exports.dealloc(pointer, length);
   }
+}
+
+/** Throws "OutOfMemory" unless the module can allocate this many bytes. @param {Exports} exports @param {number} length */
+export function checkMemory(exports, length) {
+  if (length > 0) exports.dealloc(allocate(exports, length), length);
+}
+
+/** @param {Exports} exports @param {number} length */
+function allocate(exports, length) {
+  const pointer = exports.alloc(length) >>> 0;
+  if (pointer === 0) throw new ProglogError("OutOfMemory", `the wasm module has no memory left for ${length} bytes; ${MEMORY_ADVICE}`);
+  return pointer;
 }
 
 /**

@@ -20,6 +20,8 @@ export class Files {
   /** The OPFS directory that contains the files. */
   handle;
   directory;
+  /** @type {((bytes: number) => void) | undefined} */
+  checkMemory;
 
   /**
    * Opens the files of the log with this name, and creates them if they do not exist.

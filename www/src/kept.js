@@ -73,7 +73,7 @@ export async function appendKept(tab) {
     const results = await tab.call("append", [appends]);
     // Leave the entry if a late write from the closed page changed it. That write's `storage` event triggers a retry.
     if (localStorage.getItem(key) !== text) return;
-    if (!results.some(({ error }) => error && NOT_WRITTEN.includes(error.kind))) localStorage.removeItem(key);
+    if (!results.some(({ error }) => error && [...NOT_WRITTEN, "OutOfMemory"].includes(error.kind))) localStorage.removeItem(key);
   };
   // The signal aborts when this tab freezes. A frozen tab that held or awaited the lock would block other tabs.
   const signal = tab.connection;

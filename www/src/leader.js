@@ -48,16 +48,19 @@ import { scope } from "./scope.js";
 
 /** Largest number of appends that share a write and a flush. */
 const SHARED_APPENDS_MAX = 4096;
+/** How long a hidden leader makes a visible tab wait whose worker cannot lead yet. */
+const HELD_BACK_MS_MAX = 2000;
 
 /** Leads the log, from the moment when this worker gets the log's lock until it releases the lock. */
 export class Leader {
   #id;
   #name;
   #postToPage;
+  /** @type {BroadcastChannel | undefined} */
   #channel;
   /** @type {Led | undefined} */
   #log;
-  /** @type {Map<string, { channel: BroadcastChannel, post: Post, said: Hello }>} */
+  /** @type {Map<string, { channel: BroadcastChannel, post: Post, said: Hello, sinceMs: number }>} */
   #tabs = new Map();
   #isVisible;
   #isToYield = false;
@@ -88,15 +91,16 @@ export class Leader {
 
   /**
    * @param {string} id
-   * @param {string} name
+   * @param {string | undefined} name undefined for a log that no other tab can use
    * @param {Post} postToPage
    * @param {boolean} isVisible whether this worker's page is visible
    */
   constructor(id, name, postToPage, isVisible) {
     this.#isVisible = isVisible;
     this.#id = id;
-    this.#name = name;
+    this.#name = name ?? "";
     this.#postToPage = postToPage;
+    if (name === undefined) return;
     this.#channel = new BroadcastChannel(scope(name));
     this.#channel.addEventListener("message", async ({ data }) => {
       if (!data.hello) return;
@@ -117,8 +121,8 @@ export class Leader {
     this.#tabs.forEach(({ post, said }) => log.showTab?.(post, said.isVisible));
     this.#postToPage({ leads: this.#id, offsets: log.offsets });
     this.#tabs.forEach(({ post }) => post({ welcome: true }));
-    this.#channel.postMessage({ leader: this.#id, isNew: true });
-    void this.#answerAll();
+    this.#channel?.postMessage({ leader: this.#id, isNew: true });
+    this.#answerAll().catch(this.#fail);
   }
 
   get isLeading() {
@@ -137,7 +141,7 @@ export class Leader {
   end() {
     this.#isClosed = true;
     this.#ended.abort();
-    this.#channel.close();
+    this.#channel?.close();
     this.#tabs.forEach(({ channel }) => channel.close());
     this.#tabs.clear();
     this.#release();
@@ -164,7 +168,7 @@ export class Leader {
 
   #yield() {
     this.#isToYield = true;
-    void this.#answerAll();
+    this.#answerAll().catch(this.#fail);
   }
 
   /**
@@ -177,7 +181,7 @@ export class Leader {
     const asked = { ...call, post };
     if (this.#isClosed) return notDone(asked);
     this.#asked.push(asked);
-    if (this.#log) void this.#answerAll();
+    if (this.#log) this.#answerAll().catch(this.#fail);
   }
 
   /**
@@ -200,7 +204,7 @@ export class Leader {
       channel.addEventListener("message", ({ data }) => {
         if (data.to === this.#id) this.ask(data, post);
       });
-      tab = { channel, post, said };
+      tab = { channel, post, said, sinceMs: performance.now() };
       this.#tabs.set(id, tab);
       // The tab holds this lock as long as it exists, so this callback runs when the tab is gone.
       const { signal } = this.#ended;
@@ -215,7 +219,7 @@ export class Leader {
     tab.said = said;
     this.#log?.showTab?.(tab.post, said.isVisible);
     // Make a visible tab hold back its calls if this leader is hidden, because that tab will soon take over.
-    const isToWait = !this.#isVisible && said.isVisible;
+    const isToWait = !this.#isVisible && said.isVisible && (said.canLead || performance.now() - tab.sinceMs < HELD_BACK_MS_MAX);
     tab.post({ welcome: this.#log !== undefined && !isToWait });
     if (this.#log && this.#isToBeReplaced()) this.#yield();
   }
@@ -239,11 +243,7 @@ export class Leader {
       }
       if (this.#isToReopen) {
         this.#isToReopen = this.#wasNotWritten = false;
-        try {
-          await log.reopen();
-        } catch (error) {
-          return this.#fail(error);
-        }
+        await log.reopen();
         // Reopening drops the records that were not written.
         if (!this.#isClosed) this.#tell([], true);
       }

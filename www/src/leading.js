@@ -2,12 +2,13 @@
 // tabs as their leader; see tabs.js.
 
 import init from "../dist/proglog.js";
-import { ProglogError, sendError } from "./error.js";
+import { ProglogError, onTrap, sendError } from "./error.js";
 import { hasFiles, logDirectory, siteId } from "./files.js";
 import { Leader } from "./leader.js";
 import { LeaderLock, workerId } from "./leader_lock.js";
 import { hold, newId, scope } from "./scope.js";
 import { unloaded } from "./support.js";
+import { within } from "./waiting.js";
 import { wasm } from "./wasm.js";
 
 /** @typedef {import("./tabs.js").Opening} OpenCall */
@@ -19,7 +20,6 @@ import { wasm } from "./wasm.js";
  * @property {(call: OpenCall, module: Promise<import("./exports.js").Exports>, enter: () => Promise<() => void>) => Promise<import("./leader.js").Led>} open
  *   is called with both locks held. Any later use of files needs `enter`; see `LeaderLock.enter`
  * @property {(name: string) => Promise<void>} [remove] deletes a log that no tab has open
- * @property {boolean} [needsSpare] whether the tab must be able to replace this worker without a network
  * @property {string} [file] a file that `open` creates, checked to detect deletion; by default a log's manifest
  */
 
@@ -27,10 +27,22 @@ import { wasm } from "./wasm.js";
 let subject;
 /** @type {Promise<import("./exports.js").Exports> | undefined} */
 let loaded;
+/** The module that this worker has downloaded as a spare. @type {Response | undefined} */
+let downloaded;
+/** How long a worker may hold the log's lock without the module. Until then, it opens the files while the module loads. */
+const MODULE_MS_MAX = 500;
+
+/** Downloads the module without instantiating it, because a page can have only about 125 instances. @param {string | undefined} wasmUrl */
+async function download(wasmUrl) {
+  const source = wasmUrl ?? wasm();
+  const bytes = await (source instanceof Response ? source : await fetch(source)).arrayBuffer();
+  if (!WebAssembly.validate(bytes)) throw new Error(`${source} is not a wasm module`);
+  downloaded = new Response(bytes, { headers: { "content-type": "application/wasm" } });
+}
 
 /** @param {string | undefined} wasmUrl */
 function load(wasmUrl) {
-  loaded ??= init({ module_or_path: wasmUrl ?? wasm() }).catch((error) => Promise.reject(unloaded(error)));
+  loaded ??= init({ module_or_path: downloaded?.clone() ?? wasmUrl ?? wasm() }).catch((error) => Promise.reject(unloaded(error)));
   // Allow another attempt, because the network may only have failed for a moment.
   loaded.catch(() => (loaded = undefined));
   return loaded;
@@ -56,30 +68,65 @@ const LOOKED_AFTER_MS = [0, 1000, 5000];
  * Waits for the log's lock. Then opens the log, and leads until it is closed. Queues again if another tab takes over.
  *
  * @param {OpenCall} call
+ * @returns {Promise<void>}
  */
 async function lead(call) {
-  const { name, wasmUrl } = call;
-  const own = (lock = new LeaderLock(name, isVisible));
-  own.onStolen = (hadFiles) => {
-    if (hadFiles) return fail(new ProglogError("Io", `another program has taken the lock of the log "${name}"`));
-    if (leader?.isLeading) leader.abandon();
-    else lead(call).catch(fail);
-  };
-  const leave = await own.enter();
-  const term = (leader = new Leader(newId(), name, (answer, transfer = []) => self.postMessage(answer, { transfer }), isVisible));
-  term.confirm = () => own.confirm();
-  if (!call.isInMemory) term.checkStorage = storageCheck();
+  const { name, wasmUrl, isInMemory } = call;
+  // No other tab uses a log in memory, and a browser that blocks storage also refuses locks and channels.
+  const own = (lock = isInMemory ? undefined : queueForLock(call));
+  const enter = async () => own?.enter() ?? (() => {});
+  const leave = await enter();
+  const term = (leader = new Leader(newId(), own && name, (answer, transfer = []) => self.postMessage(answer, { transfer }), isVisible));
+  term.confirm = () => own?.confirm();
+  if (!isInMemory) term.checkStorage = storageCheck();
   self.postMessage({ isOpening: true });
+  const module = load(wasmUrl);
+  const inTime = within({ signals: [], ms: MODULE_MS_MAX }, () => module);
+  const hasModule = inTime.then(() => true, () => false);
   try {
-    term.start(await subject.open(call, load(wasmUrl), () => own.enter()));
+    term.start(await subject.open(call, inTime, enter));
     leave();
     await term.closed;
+  } catch (error) {
+    if (await hasModule) throw error;
   } finally {
     term.end();
-    own.release();
+    own?.release();
+  }
+  if (!(await hasModule)) {
+    // Let other tabs lead meanwhile, because the download may never end.
+    self.postMessage({ lacksModule: true });
+    await module;
+    announce(call);
+    return lead(call);
   }
   // Do not repeat the import.
   if (term.hasYielded) await lead({ ...call, tar: undefined });
+}
+
+/** @param {OpenCall} call */
+function queueForLock(call) {
+  const queued = new LeaderLock(call.name, isVisible);
+  queued.onStolen = (hadFiles) => {
+    if (hadFiles) return fail(new ProglogError("Io", `another program has taken the lock of the log "${call.name}"`));
+    if (leader?.isLeading) leader.abandon();
+    else lead(call).catch(fail);
+  };
+  return queued;
+}
+
+/** Tells the tab that this worker can lead, and whether replacing it would need a network. @param {OpenCall} call */
+function announce({ wasmUrl }) {
+  self.postMessage({ started: workerId, needsSpare: wasmUrl !== undefined || !/^(blob|data):/.test(location.href) });
+}
+
+/** Ends this worker after a trap, because only a new instance of the module can continue. @param {ProglogError} error */
+function failAfterTrap(error) {
+  // A log in memory has no lock, and would be lost with this worker.
+  if (!lock) return;
+  // First let the call fail, without waiting for the storage. Otherwise the next worker would repeat it, and trap too.
+  if (leader) leader.checkStorage = async () => {};
+  setTimeout(fail, 0, error);
 }
 
 /** Ends this worker, so that it writes no more. @param {unknown} error */
@@ -134,25 +181,28 @@ function watchSiteData(name) {
 async function open(call) {
   const { name, wasmUrl, wasOpen, isInMemory } = call;
   ({ site } = call);
-  load(wasmUrl).catch(() => {});
+  const module = load(wasmUrl);
   // Find the directory now, so that the log opens faster later.
   if (!wasOpen && !isInMemory) logDirectory(name).catch(() => {});
   // Hold a lock for this worker's lifetime. The tab detects the worker's end when the browser releases it.
-  const started = hold(scope(name, "worker", workerId));
-  const announce = () => self.postMessage({ started: workerId, needsSpare: subject.needsSpare && !/^(blob|data):/.test(location.href) });
+  const held = hold(scope(name, "worker", workerId)).catch((error) => isInMemory || Promise.reject(error));
+  // A replacement may fail many times without a network, so it must not disturb the leader before it has the module.
+  const started = Promise.all([held, wasOpen && module]);
   const checkAndLead = async () => {
     if (wasOpen && !isInMemory) {
       await checkFiles(name);
       setTimeout(watchSiteData, WATCHED_AFTER_MS, name);
+      await started;
     }
     await lead(call);
   };
-  await Promise.all([started.then(announce), checkAndLead()]);
+  await Promise.all([started.then(() => announce(call)), checkAndLead()]);
 }
 
 /** Starts handling the page's messages. @param {Subject} given */
 export function serve(given) {
   subject = given;
+  onTrap(failAfterTrap);
   self.addEventListener("message", answer);
 }
 
@@ -161,7 +211,7 @@ async function answer({ data }) {
   const { id, call, args } = data;
   if (call === "open") return open(args[0]).catch(fail);
   // The error makes the tab drop this spare worker.
-  if (call === "load") return load(args[0]).then(() => self.postMessage({}), reportError);
+  if (call === "load") return download(args[0]).then(() => self.postMessage({}), reportError);
   if (call === "claim") return lock?.claim();
   if (call === "watch") {
     setTimeout(watchSiteData, WATCHED_AFTER_MS, args[0]);

@@ -27,6 +27,8 @@ import * as tar from "./tar.js";
  *
  * @typedef {object} LogFiles
  * @property {Pick<import("./module.js").Directory, "names" | "fileBytes" | "readFile" | "importFile" | "finishImport" | "erase" | "eraseLeftovers">} directory
+ * @property {((bytes: number) => void) | undefined} [checkMemory] must precede `readFile` and `importFile`, which trap in a browser if
+ *   memory is short
  * @property {() => Promise<string>} room
  * @property {() => Promise<void>} close
  */
@@ -270,7 +272,9 @@ export class OpenLog {
    * @param {number} bytes
    */
   readFile(name, position, bytes) {
-    return this.#files.directory.readFile(name, position, bytes);
+    const { directory, checkMemory } = this.#files;
+    checkMemory?.(Math.min(bytes, directory.fileBytes(name) - position));
+    return directory.readFile(name, position, bytes);
   }
 
   /** Returns the log's files as a tar archive. */
@@ -286,7 +290,7 @@ export class OpenLog {
       const bytes = last && name === active ? last.storeBytes : directory.fileBytes(name);
       parts.push(tar.header(name, bytes));
       for (let at = 0; at < bytes; at += EXPORTED_BYTES) {
-        parts.push(newBlob([directory.readFile(name, at, Math.min(EXPORTED_BYTES, bytes - at))]));
+        parts.push(newBlob([this.readFile(name, at, Math.min(EXPORTED_BYTES, bytes - at))]));
       }
       parts.push(tar.padding(bytes));
     }
@@ -502,6 +506,7 @@ async function importTar(files, name, archive) {
     let at = 0;
     do {
       const part = new Uint8Array(await contents.slice(at, at + EXPORTED_BYTES).arrayBuffer());
+      files.checkMemory?.(part.length);
       directory.importFile(name, part, at);
       at += part.length;
     } while (at < contents.size);

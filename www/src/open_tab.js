@@ -42,10 +42,10 @@ const PERSISTED_WITHIN_MS = 200;
 /** @param {boolean} persist whether to ask the browser to keep the data */
 async function isPersisted(persist) {
   const storage = globalThis.navigator?.storage;
-  const isIt = (await storage?.persisted?.()) ?? false;
+  const isIt = (await storage?.persisted?.().catch(() => false)) ?? false;
   if (isIt || !persist) return isIt;
   const later = new Promise((resolve) => setTimeout(resolve, PERSISTED_WITHIN_MS));
-  return (await Promise.race([storage?.persist?.(), later])) === true;
+  return (await Promise.race([storage?.persist?.().catch(() => false), later])) === true;
 }
 
 /** @param {string | URL | undefined} url possibly relative to the page */

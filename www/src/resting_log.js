@@ -9,7 +9,7 @@ export class RestingLog {
   #open;
   /** @type {Opened | undefined} */
   #opened;
-  /** The offsets at the last closing. */
+  /** The offsets that were last read from the log. */
   #offsets;
   /** The recovery report from before the first rest. @type {unknown} */
   #report;
@@ -30,7 +30,12 @@ export class RestingLog {
   }
 
   get offsets() {
-    return this.#opened?.log.offsets ?? this.#offsets;
+    try {
+      this.#offsets = this.#opened?.log.offsets ?? this.#offsets;
+    } catch {
+      // The module has trapped. The response that reports this needs offsets too.
+    }
+    return this.#offsets;
   }
 
   /** @param {import("./appended.js").AppendCall[]} calls */

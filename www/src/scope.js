@@ -1,5 +1,7 @@
 // The locks and channels by which the tabs and workers of a log find each other.
 
+import { toProglogError } from "./error.js";
+
 /**
  * Returns the name of a lock or a channel. Encodes the log's name, so that no two logs share a lock.
  *
@@ -29,7 +31,7 @@ export function hold(lock) {
     const held = navigator.locks.request(lock, () => {
       return new Promise((/** @type {(value: void) => void} */ release) => resolve(release));
     });
-    held.catch(reject);
+    held.catch((error) => reject(toProglogError(error)));
   });
 }
 

@@ -1,6 +1,6 @@
 // Names the browser features that are missing, before they fail in less clear ways.
 
-import { ProglogError } from "./error.js";
+import { ProglogError, instanceOutOfMemory } from "./error.js";
 
 const SECURE = "use https or localhost, and a current browser";
 
@@ -37,7 +37,7 @@ export function newBlob(parts, options) {
   return new buffer.Blob(parts, options);
 }
 
-/** Explains why the browser has not compiled the module, if it is at fault. @param {unknown} error */
+/** Explains why the module could not be loaded. @param {unknown} error */
 export function unloaded(error) {
   const { message = "" } = /** @type {Error} */ (error ?? {});
   if (/unsafe-eval|content.security.policy|\bCSP\b|disallowed by embedder/i.test(message)) {
@@ -45,5 +45,7 @@ export function unloaded(error) {
   }
   // The smallest module that has a SIMD type.
   const hasSimd = globalThis.WebAssembly?.validate(Uint8Array.of(0, 97, 115, 109, 1, 0, 0, 0, 1, 5, 1, 96, 0, 1, 123));
-  return hasSimd ? error : new ProglogError("Unsupported", "this browser's workers lack WebAssembly with SIMD; use a current browser");
+  if (!hasSimd) return new ProglogError("Unsupported", "this browser's workers lack WebAssembly with SIMD; use a current browser");
+  const advice = "check the network and that the site serves proglog/proglog.wasm, or give its URL as the option wasmUrl";
+  return instanceOutOfMemory(error) ?? new ProglogError("Io", `the wasm module could not be loaded: ${message}; ${advice}`);
 }

@@ -7,12 +7,12 @@
 // leader_lock.js has the way past a leader that is suspended without an event.
 
 import { alone } from "./alone.js";
-import { ProglogError, receiveError } from "./error.js";
+import { ProglogError, receiveError, toProglogError } from "./error.js";
 import { appendKept, isKept, isStillKept, keep } from "./kept.js";
 import { KnownOffsets } from "./known_offsets.js";
 import { hold, newId, scope } from "./scope.js";
 import { isHidden } from "./visibility.js";
-import { Workers, workerFailed } from "./workers.js";
+import { STARTED_MS_MAX, Workers, workerFailed } from "./workers.js";
 
 /** @typedef {import("./base.js").Offsets} Offsets */
 /** @typedef {import("./base.js").Role} Role */
@@ -41,19 +41,19 @@ import { Workers, workerFailed } from "./workers.js";
 
 /** An unanswered call fails once the leader has been silent for this long. */
 const UNAVAILABLE_MS = 10_000;
-/** Replaces `UNAVAILABLE_MS` while the tab knows no leader and its own worker has not started. */
-const STARTED_MS_MAX = 120_000;
 const ASKED_AGAIN_MS = 500;
 /**
  * Minimum number of unanswered pings before a call fails. Elapsed time alone is not enough, because this page itself
  * may have been suspended.
  */
 const ASKED_MIN = 5;
-/** A log fails if its worker ends `WORKERS_MAX` times within `WORKERS_MAX_MS`. Replicas keep trying. */
+/** A log fails if its worker ends `WORKERS_MAX` times within `WORKERS_MAX_MS`. Replicas keep trying, as do logs whose worker cannot load. */
 const WORKERS_MAX = 5;
 const WORKERS_MAX_MS = 10_000;
 /** Each recent end of a worker delays the next one by this time. */
 const WORKER_AGAIN_MS = 300;
+/** The kinds of a worker's failure that another worker may not have. */
+const RESTARTED = ["Io", "OutOfMemory", "Poisoned"];
 /** If a worker has not started after this time, the tab checks whether another can. */
 const DOUBTED_AFTER_MS = 2000;
 /** The delay between a page closing and another page retrying its saved appends. */
@@ -84,7 +84,7 @@ export class Tab extends KnownOffsets {
   #preparing;
   /** Whether this tab's worker has the lock. It may still be opening the log. */
   #isOwn = false;
-  /** Whether this tab's worker has started. */
+  /** Whether this tab's worker has started, and is not known to lack the module. */
   #canLead = false;
   #heardMs = 0;
   #asked = 0;
@@ -319,7 +319,8 @@ export class Tab extends KnownOffsets {
     const connection = new AbortController();
     this.#connection = connection;
     this.#startWorker(connection.signal, ms);
-    const { name } = this.#opening;
+    const { name, isInMemory } = this.#opening;
+    if (isInMemory) return;
     const id = this.#id;
     // Take the tab's lock before contacting the leader, which waits on the same lock to detect that the tab is gone.
     const release = await hold(scope(name, "tab", id));
@@ -365,7 +366,7 @@ export class Tab extends KnownOffsets {
       if (worker === this.#worker) this.#told(data, worker, signal);
     });
     worker.addEventListener("error", ({ message }) => {
-      if (worker === this.#worker) this.#workerEnded(signal, workerFailed(message));
+      if (worker === this.#worker) this.#workerEnded(signal, workerFailed(message, this.#opening.wasOpen));
     });
     this.#show();
     worker.postMessage({ call: "open", args: [this.#opening] });
@@ -419,6 +420,12 @@ export class Tab extends KnownOffsets {
       this.#isOwn = true;
       this.#leader = "";
       this.#live();
+    } else if (said.lacksModule) {
+      this.#isOwn = this.#canLead = false;
+      // Do not let the spare's download slow down the worker's.
+      this.#workers.end();
+      this.#doubtWorker(signal);
+      this.#hello();
     } else if (said.hasYielded) {
       this.#isOwn = false;
       this.#leader = "";
@@ -444,7 +451,7 @@ export class Tab extends KnownOffsets {
    * @param {ProglogError} [error]
    */
   #workerEnded(signal, error) {
-    if (error && (error.kind !== "Io" || !this.#opening.wasOpen)) return this.end(error);
+    if (error && (!RESTARTED.includes(error.kind) || !this.#opening.wasOpen)) return this.end(error);
     const ms = this.#noteEnd(error);
     if (this.#ended) return;
     this.#worker = void this.#worker?.terminate();
@@ -464,8 +471,11 @@ export class Tab extends KnownOffsets {
     const earlier = this.#workersEndedMs.filter((ms) => ms > nowMs - WORKERS_MAX_MS);
     this.#workersEndedMs = [...earlier, nowMs];
     if (earlier.length + 1 >= WORKERS_MAX) {
+      const isUnloaded = error && !this.#canLead;
       error ??= new ProglogError("Io", `the log's worker ended several times in a row; open "${this.#opening.name}" again`);
-      if (!this.listener) this.end(error);
+      if (!this.listener && !isUnloaded) this.end(error);
+      // The network may come back, so fail only the waiting calls.
+      else if (!this.listener && !this.#leader) for (const [id, waiting] of this.#waiting) this.#giveUp(id, waiting, error.message);
     }
     if (error && (this.#isOwn || !this.#leader)) this.listener?.fail?.(error);
     return earlier.length * WORKER_AGAIN_MS;
@@ -569,7 +579,7 @@ export class Tab extends KnownOffsets {
       else this.#channel?.postMessage({ to: this.#leader, id, call, args });
     } catch (error) {
       this.#waiting.delete(id);
-      waiting.reject(/** @type {Error} */ (error));
+      waiting.reject(toProglogError(error));
     }
   }
 
@@ -635,7 +645,8 @@ export class Tab extends KnownOffsets {
       this.#hello();
       if (!this.#isSilent()) return;
       const reason = this.#silence();
-      const error = new ProglogError("Unavailable", `${reason}; close it, or try again later`);
+      const advice = this.#canLead || this.#leader ? "close it" : "check the network";
+      const error = new ProglogError("Unavailable", `${reason}; ${advice}, or try again later`);
       this.#opened(error);
       this.watchers.forEach((wake) => wake(error));
       for (const [id, waiting] of this.#waiting) {

@@ -3,6 +3,7 @@
 import { Directory } from "../dist/proglog.js";
 import { ProglogError } from "./error.js";
 import { ExportedLog } from "./exported.js";
+import { checkMemory } from "./exports.js";
 import { Files, deleteFiles } from "./files.js";
 import { checkFiles, serve } from "./leading.js";
 import { openFile } from "./open_file.js";
@@ -26,6 +27,7 @@ serve({
         if (!isFirst) await checkFiles(name);
         const files = await Files.open(module.then(() => Directory), name);
         const [exports, tar] = [await module, isFirst ? call.tar : undefined];
+        files.checkMemory = (bytes) => checkMemory(exports, bytes);
         return { log: await OpenLog.open({ ...call, tar, sequences }, files, sourceFilesIn(files.handle), () => new ExportedLog(exports, name, options)), leave };
       } catch (error) {
         leave();

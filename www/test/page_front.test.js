@@ -112,6 +112,8 @@ test("each view loads only its own files, compressed, and opening it writes noth
     await (await newTab(hash)).getByText(ready).waitFor();
     assert.deepEqual([traffic.files.sort(), traffic.writes], [[...shared, ...own].sort(), 0]);
     assert.ok(traffic.bytes <= bytesMax, `/${hash} loads ${traffic.bytes} bytes`);
+    // Close the tab before its log loads a spare worker, which would count for the next view.
+    await page.close();
   }
   traffic.files = [];
   await button("Start the demo").click();

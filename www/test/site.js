@@ -196,8 +196,9 @@ export function until(page, holds, argument) {
   return IS_FIREFOX ? /** @type {any} */ (page).waitForFunction(holds, {}, argument) : page.waitForFunction(holds, argument);
 }
 
-export function launch() {
-  return chromium.launch({ executablePath: pathOf("chromium"), args: [...ARGS, `--disable-features=${WINDOW_FEATURES},${PLAYWRIGHT_FEATURES}`] });
+/** @param {string[]} [args] more arguments for Chromium */
+export function launch(args = []) {
+  return chromium.launch({ executablePath: pathOf("chromium"), args: [...ARGS, ...args, `--disable-features=${WINDOW_FEATURES},${PLAYWRIGHT_FEATURES}`] });
 }
 
 /**

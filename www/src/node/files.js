@@ -22,7 +22,7 @@ import {
 import { basename, dirname, join } from "node:path";
 
 import { checkName, invalid } from "../check.js";
-import { FORMAT_FILE, ProglogError, newerFormat } from "../error.js";
+import { FORMAT_FILE, ProglogError, isOutOfMemory, newerFormat, toProglogError } from "../error.js";
 import { LOCK_FILE, lock } from "./lock.js";
 import { IS_WINDOWS, checkUnheld, isFileName, removeAll, syncDirectory, unlink, whileHeld } from "./system.js";
 import { exists, list } from "./wasi.js";
@@ -372,6 +372,7 @@ function write(fd, bytes, position) {
  * @param {unknown} error
  */
 export function typed(error) {
+  if (isOutOfMemory(error)) return toProglogError(error);
   if (error instanceof ProglogError || !(error instanceof Error && "code" in error)) return error;
   const isFull = error.code === "ENOSPC" || error.code === "EDQUOT";
   return new ProglogError(isFull ? "StorageFull" : "Io", error.message);

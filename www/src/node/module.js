@@ -4,7 +4,7 @@ import { readFileSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 
 import { invalid } from "../check.js";
-import { ProglogError } from "../error.js";
+import { ProglogError, instanceOutOfMemory } from "../error.js";
 
 /**
  * Starts an instance of the module, and returns its exports.
@@ -13,7 +13,7 @@ import { ProglogError } from "../error.js";
  * @param {string | URL | undefined} url the module's location; undefined for the module in this package
  */
 export async function instantiate(wasi, url) {
-  const instance = await WebAssembly.instantiate(await compiled(url), wasi.imports);
+  const instance = await WebAssembly.instantiate(await compiled(url), wasi.imports).catch((error) => Promise.reject(instanceOutOfMemory(error) ?? error));
   const exports = /** @type {import("../exports.js").Exports} */ (/** @type {unknown} */ (instance.exports));
   wasi.start(exports.memory);
   return exports;
@@ -28,7 +28,7 @@ async function compiled(url) {
     if (typeof url !== "string" && !(url instanceof URL)) throw invalid("wasmUrl must be a string or a URL");
     const bytes = readFileSync(`${url}`.startsWith("file:") ? fileURLToPath(`${url}`) : url);
     return WebAssembly.compile(bytes).catch((error) => {
-      throw new ProglogError("Io", `${url} is not the module proglog/proglog_wasi.wasm (${error.message}); give the path of that file`);
+      throw instanceOutOfMemory(error) ?? new ProglogError("Io", `${url} is not the module proglog/proglog_wasi.wasm (${error.message}); give the path of that file`);
     });
   }
   own ??= WebAssembly.compile(ownModule());

@@ -17,7 +17,6 @@ const DATA = "0";
 
 serve({
   file: MARK,
-  needsSpare: true,
   async open({ name: home, isInMemory, mayUseMemory }, module, enter) {
     const memory = isInMemory && /** @type {FileSystemDirectoryHandle} */ (/** @type {unknown} */ (new MemoryDirectory()));
     const [exports, first] = await Promise.all([module, memory || logDirectory(home)]);
