@@ -1,7 +1,8 @@
 // Deduplicates a tab's retried appends by finding their records in the log.
 
-import { decodeFrames, encodeBatch } from "../frame.js";
+import { LENGTH_BYTES, decodeFrame, decodeFrames, encodeBatch, readVarints } from "../frame.js";
 
+/** @typedef {import("../frame.js").LogRecord} LogRecord */
 /** @typedef {{ id: Uint8Array, sequence: bigint }} Producer */
 
 /**
@@ -48,13 +49,14 @@ export class Appended {
   /**
    * Finds a batch by its content, which includes the time when it was encoded.
    *
-   * @param {Uint8Array} entries as `encodeBatch` returned them
+   * @param {import("../frame.js").Bytes} entries as `encodeBatch` returned them
    * @param {bigint} from
    * @returns {{ offset: bigint, next: bigint } | undefined}
    */
   findBatch(entries, from) {
     let next = from > this.#lowest ? from : this.#lowest;
-    /** @type {import("../frame.js").LogRecord[]} */
+    const wanted = [...decodeEntries(entries)];
+    /** @type {LogRecord[]} */
     let batch = [];
     for (;;) {
       const records = decodeFrames(this.#readBatch(next, READ_BYTES));
@@ -63,7 +65,8 @@ export class Appended {
         batch.push(record);
         next = record.offset + 1n;
         if (record.batchRemaining > 0) continue;
-        if (isSame(batch, entries)) return { offset: /** @type {typeof record} */ (batch[0]).offset, next };
+        const isFound = batch.length === wanted.length && batch.every((stored, n) => isSame(stored, wanted[n]));
+        if (isFound) return { offset: /** @type {typeof record} */ (batch[0]).offset, next };
         batch = [];
       }
     }
@@ -101,16 +104,30 @@ export class Appended {
 }
 
 /**
- * Returns whether `entries` is the encoding of these records.
+ * Decodes the records of an append one by one, with the fields that they have in the log, except their offsets.
  *
- * @param {import("../frame.js").LogRecord[]} batch
- * @param {Uint8Array} entries
+ * @param {import("../frame.js").Bytes} entries as `encodeBatch` returned them
  */
-function isSame(batch, entries) {
-  const { timestampMs, appendedMs } = /** @type {typeof batch[0]} */ (batch[0]);
-  const withoutTime = batch.map(({ value, key, headers, producer }) => ({ value, key, headers, producer }));
-  const withTime = withoutTime.map((record, n) => ({ ...record, timestampMs: batch[n]?.timestampMs ?? 0 }));
-  const isEqual = (/** @type {Uint8Array} */ encoded) =>
-    encoded.length === entries.length && encoded.every((byte, at) => byte === entries[at]);
-  return isEqual(encodeBatch(withoutTime, timestampMs)) || isEqual(encodeBatch(withTime, appendedMs));
+export function* decodeEntries(entries) {
+  const view = new DataView(entries.buffer, entries.byteOffset, entries.length);
+  for (let at = 0; at < entries.length; ) {
+    const record = decodeFrame(entries.subarray(at, (at += LENGTH_BYTES + Number(view.getBigUint64(at)))));
+    // Unlike a frame, an entry has its time of arrival as a plain number. It is the only field that the decoder skips.
+    const arrival = record.parts.find(({ field }) => field === "other");
+    if (arrival) record.appendedMs = Number(readVarints(record.frame.subarray(arrival.content, arrival.end))[0]);
+    yield record;
+  }
+}
+
+/**
+ * Returns whether two records have the same content and times.
+ *
+ * @param {LogRecord} a
+ * @param {LogRecord | undefined} b
+ */
+function isSame(a, b) {
+  if (!b || a.timestampMs !== b.timestampMs || a.appendedMs !== b.appendedMs) return false;
+  const contentOf = (/** @type {LogRecord} */ { value, key, headers, producer }) => encodeBatch([{ value, key, headers, producer }]);
+  const [first, second] = [contentOf(a), contentOf(b)];
+  return first.length === second.length && first.every((byte, at) => byte === second[at]);
 }

@@ -67,6 +67,7 @@ import { SHIP_OPTIONS, ship } from "./ship.js";
  * @property {(call: string, args: any[], sinceMs?: number) => Promise<any>} call `sinceMs` is the `performance.now()`
  *   at which the call was queued
  * @property {Set<import("./appended.js").AppendCall>} [unanswered] the appends that have no answer yet
+ * @property {import("./unsynced.js").Unsynced} [unsynced] set if the log can stay usable after losing buffered records
  * @property {() => void} [keep] called after each change of `unanswered`, to save them if the page is closing
  * @property {(offsets: Offsets, signal?: AbortSignal) => Promise<void>} changed waits until the log's offsets differ
  *   from `offsets`
@@ -84,8 +85,9 @@ const RECORD_FIELDS = [
   ...["value", "key", "headers", "timestampMs", "appendedMs", "producer"],
   ...["offset", "batchRemaining", "isGap", "checksum", "frame", "parts"],
 ];
-/** Size of the random producer id that a tab uses to deduplicate its retried appends. */
-const PRODUCER_BYTES = 8;
+/** A tab deduplicates its retried appends with a producer id of this prefix and random bytes. No string begins with 0xff. */
+const PRODUCER_PREFIX = [0xff, 0x74, 0x61, 0x62];
+const PRODUCER_BYTES = 12;
 /** A batch's buffer is reused only if its size is between these limits. */
 const SPARE_BYTES_MIN = 4 << 10;
 const SPARE_BYTES_MAX = 4 << 20;
@@ -107,7 +109,7 @@ export class LogBase {
   #closed;
   #persisted;
   #queue;
-  #producer = { id: crypto.getRandomValues(new Uint8Array(PRODUCER_BYTES)), sequence: 0n };
+  #producer = { id: crypto.getRandomValues(new Uint8Array(PRODUCER_BYTES)).map((byte, at) => PRODUCER_PREFIX[at] ?? byte), sequence: 0n };
   /**
    * An earlier batch's buffer, saved for reuse. Writing to newly allocated memory costs more than the encoding itself.
    *
@@ -353,9 +355,11 @@ export class LogBase {
    * Returns once all appended records are durable.
    *
    * @returns {Promise<void>}
+   * @throws {ProglogError} "Gap" if buffered records that were appended through this object are lost. Later calls do not
+   *   report the same loss again
    */
   sync() {
-    return this.#change("sync");
+    return this.#sync((call) => call("sync"));
   }
 
   /**
@@ -523,20 +527,27 @@ export class LogBase {
    * Closes the log. Other calls on it fail afterwards. Closing it again does nothing.
    *
    * @returns {Promise<void>}
+   * @throws {ProglogError} like `sync`; the log is closed all the same
    */
   close() {
-    this.#closed ??= this.#queue.change((call) => call("close").finally(() => this.#calls.end()));
+    this.#closed ??= this.#sync((call) => call("close").finally(() => this.#calls.end()));
     return this.#closed;
   }
 
+  /** @param {import("./queue.js").Task<void>} task makes all earlier appends durable */
+  #sync(task) {
+    return this.#queue.change(this.#calls.unsynced?.guard(task) ?? task);
+  }
+
   /**
-   * @param {NewRecord[]} records
+   * @param {NewRecord[]} given
    * @param {AppendOptions} options
    * @returns {Promise<bigint>}
    */
-  async #append(records, { durability = this.#durability, expectedNextOffset }) {
+  async #append(given, { durability = this.#durability, expectedNextOffset }) {
     const promise = checkDurability(durability);
     if (expectedNextOffset !== undefined) checkOffset(expectedNextOffset);
+    const records = given.map(withOwnProducer);
     const isShared = this.#calls.isShared && records.every((record) => !record?.producer);
     const numbered = (/** @type {NewRecord} */ record) => ({
       ...record,
@@ -574,6 +585,19 @@ export class LogBase {
   #change(name, ...args) {
     return this.#queue.change((call) => call(name, ...args));
   }
+}
+
+/**
+ * Removes a producer that is not the caller's. A copy of a record has that of the tab that appended the original, and
+ * would be dropped as a retry. An empty id means no producer.
+ *
+ * @param {NewRecord} record
+ */
+function withOwnProducer(record) {
+  const id = record.producer?.id;
+  if (id !== "" && !isBytes(id)) return record;
+  const isOfTab = id.length === PRODUCER_BYTES && PRODUCER_PREFIX.every((byte, at) => id[at] === byte);
+  return isOfTab || id.length === 0 ? { ...record, producer: undefined } : record;
 }
 
 /** @param {Uint8Array | string} id */

@@ -1,6 +1,10 @@
 // Tracks a log's last known offsets, and lets callers wait for a change. The base of `Tab` in tabs.js and `OwnCalls` in node.js.
 
-/** @typedef {import("./base.js").Offsets & { revision?: number }} Offsets */
+/**
+ * `reopenings` counts how often the leader has reopened the log after a failed write. Versions up to 0.6.0 omit it.
+ *
+ * @typedef {import("./base.js").Offsets & { revision?: number, reopenings?: number }} Offsets
+ */
 
 export class KnownOffsets {
   /** The offsets that the log last reported. @type {Offsets} */

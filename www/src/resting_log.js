@@ -13,6 +13,7 @@ export class RestingLog {
   #offsets;
   /** The recovery report from before the first rest. @type {unknown} */
   #report;
+  #reopenings = 0;
   #isVisible = true;
   #isInUse = false;
   #closed = Promise.resolve();
@@ -35,7 +36,7 @@ export class RestingLog {
     } catch {
       // The module has trapped. The response that reports this needs offsets too.
     }
-    return this.#offsets;
+    return { ...this.#offsets, reopenings: this.#reopenings };
   }
 
   /** @param {import("./appended.js").AppendCall[]} calls */
@@ -53,6 +54,7 @@ export class RestingLog {
 
   reopen() {
     this.#report = undefined;
+    this.#reopenings++;
     return this.#use((log) => log.reopen());
   }
 

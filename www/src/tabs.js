@@ -11,6 +11,7 @@ import { ProglogError, receiveError, toProglogError } from "./error.js";
 import { appendKept, isKept, isStillKept, keep } from "./kept.js";
 import { KnownOffsets } from "./known_offsets.js";
 import { hold, newId, scope } from "./scope.js";
+import { Unsynced } from "./unsynced.js";
 import { isHidden } from "./visibility.js";
 import { STARTED_MS_MAX, Workers, workerFailed } from "./workers.js";
 
@@ -109,6 +110,7 @@ export class Tab extends KnownOffsets {
 
   /** The appends that have no answer yet. @type {Set<import("./appended.js").AppendCall>} */
   unanswered = new Set();
+  unsynced;
 
   /**
    * Whether appends may need resending. Becomes true once another tab has led or this tab's worker has ended. Until
@@ -150,6 +152,7 @@ export class Tab extends KnownOffsets {
    */
   constructor(opening, makeWorker) {
     super();
+    this.unsynced = new Unsynced(opening.name, (offset) => this.call("read", [offset]));
     this.#opening = opening;
     this.#workers = new Workers(makeWorker);
   }
@@ -434,12 +437,13 @@ export class Tab extends KnownOffsets {
       this.#hello();
     } else if (said.leads) {
       this.note(said.offsets);
-      this.#follow(said.leads);
+      this.#follow(said.leads, said.offsets);
     } else if (said.news) {
       this.listener?.hear(said.news);
     } else {
       this.#handed = said.handed ?? this.#handed;
       this.note(said.offsets);
+      if (this.#isOwn && this.#leader) this.unsynced.note(this.#leader, said.offsets);
       this.#answered(said);
     }
   }
@@ -492,8 +496,9 @@ export class Tab extends KnownOffsets {
     this.note(said.offsets);
     if (said.welcome) {
       this.isShared = true;
-      this.#follow(said.leader);
+      this.#follow(said.leader, said.offsets);
     }
+    if (said.leader === this.#leader) this.unsynced.note(said.leader, said.offsets);
     if (said.news && said.leader === this.#leader) this.listener?.hear(said.news);
     if (said.id !== undefined) this.#answered(said);
   }
@@ -503,12 +508,13 @@ export class Tab extends KnownOffsets {
    * @property {number} id
    * @property {any} [result]
    * @property {import("./error.js").SentError} [error]
+   * @property {Offsets} [offsets]
    * @property {boolean} [isNotDone]
    * @property {string} [leader] missing in the answers of this tab's own worker
    *
    * @param {Answer} answer
    */
-  #answered({ id, result, error, isNotDone, leader }) {
+  #answered({ id, result, error, offsets, isNotDone, leader }) {
     const waiting = this.#waiting.get(id);
     if (!waiting) return;
     if (isNotDone) {
@@ -520,6 +526,7 @@ export class Tab extends KnownOffsets {
       return;
     }
     this.#waiting.delete(id);
+    if (!error && offsets && waiting.call === "append") this.unsynced.add(leader ?? waiting.sentTo ?? "", offsets, waiting.args[0], result);
     if (error) waiting.reject(receiveError(error));
     else waiting.resolve(result);
   }
@@ -528,8 +535,9 @@ export class Tab extends KnownOffsets {
    * Sends all calls to this leader from now on, beginning with those that an earlier leader did not answer.
    *
    * @param {string} leader
+   * @param {Offsets} offsets
    */
-  #follow(leader) {
+  #follow(leader, offsets) {
     if (leader === this.#leader) return;
     this.#leader = leader;
     if (this.#opening.tar && !this.#isOwn) {
@@ -543,6 +551,8 @@ export class Tab extends KnownOffsets {
     this.#opening.wasOpen = true;
     this.#doubtWorker(this.connection);
     this.#preparing = undefined;
+    // Check for lost records first, because a resent call may close the log.
+    this.unsynced.note(leader, offsets);
     const preparing = (this.#preparing = this.listener?.prepare?.());
     if (preparing) void preparing.then(() => this.#preparing === preparing && this.#leader === leader && this.#resend());
     else this.#resend();

@@ -447,6 +447,114 @@ test("an append goes on where a worker died with records that were only buffered
   assert.deepEqual((await values(page))[offset], "in flight");
 });
 
+/** Evaluates an expression in a page. @param {Page} page @param {string} expression @returns {Promise<any>} */
+const run = (page, expression) => page.evaluate(`(async () => ${expression})()`);
+const APPEND_BUFFERED = 'void (await log.append("draft", { durability: "buffered" }))';
+/** Returns "done" or the kind of error for each of several calls that are made at once. @param {Page} page @param {string[]} calls */
+const outcomes = (page, ...calls) => run(page, `Promise.all([${calls}].map((call) => call.then(() => "done", ({ kind }) => kind)))`);
+
+test("a sync fails once if buffered records were lost with their leader, even if their offsets are in use again", async () => {
+  const [leader, follower, other] = [await site.newPage(), await site.newPage(), await site.newPage()];
+  for (const page of [leader, follower, other]) await open(page, "lost");
+  for (const page of [follower, leader]) await run(page, APPEND_BUFFERED);
+  // The call is unanswered when the worker ends, so the next leader gets it at once.
+  await run(leader, `{ worker.postMessage({ stuckMs: 20 }); const appended = log.appendBatch(["draft", "draft"]); worker.terminate(); await appended; }`);
+  await run(follower, 'void (await log.append("synced"))');
+  assert.deepEqual(await values(follower), ["draft", "draft", "synced"]);
+  assert.deepEqual(await outcomes(follower, "log.sync()", "log.sync()"), ["Gap", "Gap"]);
+  assert.deepEqual(await outcomes(follower, "log.sync()"), ["done"]);
+  assert.deepEqual(await outcomes(other, "log.sync()"), ["done"]);
+  assert.deepEqual(await outcomes(leader, "log.close()", "log.sync()"), ["Gap", "Closed"]);
+});
+
+test("closing fails if the tab's own worker has ended with buffered records", async () => {
+  const page = await site.newPage();
+  await open(page, "lost alone");
+  await run(page, APPEND_BUFFERED);
+  const message = await run(page, "{ worker.postMessage({ stuckMs: 20 }); worker.terminate(); return log.close().catch(String); }");
+  assert.match(message, /buffered records of "lost alone" were lost, including the one at offset 0.*append the missing records again/);
+  assert.equal(await open(page, "lost alone"), "leader");
+});
+
+test("a sync succeeds after a change of leader if the records were kept, or removed on purpose", async () => {
+  const [leader, follower] = [await site.newPage(), await site.newPage()];
+  const changes = ["log.sync()", "log.reset()", "log.truncateAfter(log.nextOffset - 2n)", "log.redact(log.nextOffset - 1n)", "log.close()"];
+  for (const [n, change] of changes.entries()) {
+    for (const page of [leader, follower]) await open(page, `not lost ${n}`);
+    for (const page of [leader, follower, follower]) await run(page, APPEND_BUFFERED);
+    await run(leader, `{ await log.recoveryReport(); await ${change}; worker.terminate(); }`);
+    assert.deepEqual(await outcomes(follower, "log.sync()"), ["done"], change);
+    assert.equal((await values(follower)).length, [3, 0, 2, 2, 3][n], change);
+  }
+  await open(leader, "written");
+  await run(leader, '{ await log.append("x", { durability: "written", timestampMs: 5 }); worker.terminate(); }');
+  assert.deepEqual(await outcomes(leader, "log.sync()", "log.close()"), ["done", "done"]);
+});
+
+test("a sync fails if the leader has dropped buffered records after a failed write", IN_CHROMIUM, async () => {
+  const [first, second] = [await site.newPage(), await site.newPage()];
+  await open(first, "dropped");
+  const session = await site.session(first);
+  const { usage } = await session.send("Storage.getUsageAndQuota", { origin: site.origin });
+  await session.send("Storage.overrideQuotaForOrigin", { origin: site.origin, quotaSize: usage + 3_000_000 });
+  await run(first, '{ for (;;) if (await log.append(new Uint8Array(10_000), { durability: "buffered" }).then(() => false, () => true)) break; }');
+  const acknowledged = await run(first, "Number(log.nextOffset)");
+  await open(second, "dropped");
+  assert.ok((await values(second)).length < acknowledged);
+  await session.send("Storage.overrideQuotaForOrigin", { origin: site.origin });
+  assert.deepEqual(await outcomes(first, "log.sync()"), ["Gap"]);
+});
+
+test("a batch that a closing page has both stored and saved is there once, whatever its times", async () => {
+  const page = await site.newPage();
+  const counts = await page.evaluate(async () => {
+    const log = await proglog.Log.open("times");
+    const batches = [
+      [{ value: "a", timestampMs: Date.now() - 5000 }, "b"],
+      [{ value: "a", timestampMs: 1000, appendedMs: 1000 }, { value: "b", timestampMs: 2000, appendedMs: 3000 }],
+      ["a", { value: "b", timestampMs: 0 }, { value: "c", appendedMs: 7 }, { value: "d", timestampMs: 9, appendedMs: 0 }],
+      [{ value: "a", timestampMs: Date.now() + 1e9, key: "k", headers: [{ name: "\ufeffh", value: "" }] }, "b"],
+      [{ value: "a", producer: { id: "", sequence: 3n } }],
+    ];
+    dispatchEvent(new PageTransitionEvent("pagehide"));
+    const appended = Promise.all(batches.map((batch) => log.appendBatch(batch)));
+    const saved = Object.entries(localStorage);
+    await appended;
+    // These differ from a saved record only in a time, so they must not be taken for it.
+    const others = [{ value: "e", timestampMs: 1, appendedMs: 2 }, { value: "e", timestampMs: 2, appendedMs: 3 }];
+    for (const record of others) await log.appendBatch([record]);
+    await log.close();
+    const closing = await proglog.Log.open("times");
+    dispatchEvent(new PageTransitionEvent("pagehide"));
+    const last = closing.append("e", { timestampMs: 1, appendedMs: 3 });
+    const lost = Object.entries(localStorage).map(([key, text]) => [key, `${text}`.replace(/"sentAt":\{"bigint":"\d+"/, '"sentAt":{"bigint":"0"')]);
+    await closing.truncateAfter((await last) - 1n);
+    await closing.close();
+    for (const [key = "", text] of [...saved, ...lost]) localStorage.setItem(key, text);
+    const next = await proglog.Log.open("times");
+    return [saved.length, lost.length, localStorage.length, Number(next.nextOffset), batches.flat().length + others.length + 1];
+  });
+  assert.deepEqual(counts, [1, 1, 0, 14, 14]);
+});
+
+test("a copy of a record is appended whichever tab wrote it, unless its producer is the caller's", async () => {
+  const pages = [await site.newPage(), await site.newPage(), await site.newPage()];
+  for (const page of pages) {
+    await open(page, "copies");
+    await run(page, 'void (await log.append("draft"))');
+  }
+  for (const page of pages) {
+    await run(page, 'void (await log.appendBatch((await log.readBatch(0n)).slice(0, 3).map((record) => ({ ...record, value: "edited" }))))');
+    await run(page, 'void (await log.append("single", { producer: (await log.read(1n)).producer }))');
+  }
+  const [leader, follower] = /** @type {[Page, Page]} */ (pages);
+  for (const id of ['"outbox"', "new Uint8Array(8).fill(255)", "new Uint8Array(12).fill(255)"]) {
+    await run(follower, `void (await log.appendBatch([await log.read(await log.append("own", { producer: { id: ${id}, sequence: 1n } }))]))`);
+  }
+  const copies = ["edited", "edited", "edited", "single"];
+  assert.deepEqual(await values(leader), ["draft", "draft", "draft", ...copies, ...copies, ...copies, "own", "own", "own"]);
+});
+
 for (const isShared of [true, false]) {
   test(`a page that returns from the back/forward cache does not repeat what the next page has appended for it (${isShared ? "with" : "without"} a producer)`, async () => {
     const page = await site.newPage();
