@@ -2,6 +2,7 @@
 
 import { checkSupport } from "./support.js";
 import { Tab } from "./tabs.js";
+import { resolveUrl } from "./url.js";
 
 /** @typedef {Pick<import("./index.js").Options, "persist" | "wasmUrl" | "workerUrl" | "worker">} TabOptions */
 /** @typedef {(url?: string) => Worker} Spawn starts the package's own worker */
@@ -50,5 +51,5 @@ async function isPersisted(persist) {
 
 /** @param {string | URL | undefined} url possibly relative to the page */
 function absolute(url) {
-  return url === undefined ? undefined : `${new URL(url, location.href)}`;
+  return url === undefined ? undefined : `${resolveUrl(url)}`;
 }

@@ -4,6 +4,7 @@ import { Passing, senseless } from "./answer.js";
 import { toBase64 } from "./base64.js";
 import { invalid } from "./check.js";
 import { hasWorkingBlobs } from "./support.js";
+import { resolveUrl } from "./url.js";
 import { within } from "./waiting.js";
 
 /** @typedef {import("./answer.js").Answer} Answer */
@@ -37,7 +38,7 @@ export class Remote {
     this.#option = option;
     try {
       if (typeof url !== "string" && !(url instanceof URL)) throw new TypeError("neither a string nor a URL");
-      this.url = new URL(url, globalThis.location?.href);
+      this.url = resolveUrl(url);
     } catch {
       throw invalid(`${typeof url === "string" ? `"${url}"` : "the server"} is not a valid URL; give the URL of a \`proglog serve\``);
     }

@@ -1018,3 +1018,25 @@ test("a part of a batch that is sent again does not join the next batch", async 
   await sync(replica);
   assert.deepEqual(await messages("parted"), ["first"]);
 });
+
+test("records that are pending under a URL that ignored the base element are sent there if that URL has worked", async (t) => {
+  const options = { directory: join(scratch.path, "former URL"), token: admin, create: true };
+  const former = await Replica.open(`${server.url}v1/stream/former/list`, options);
+  await former.append("sent");
+  await former.settled();
+  await former.close();
+  const offline = await Replica.open(`${server.url}v1/stream/former/list`, { ...options, online: false });
+  await offline.append("pending");
+  await offline.close();
+
+  const warn = t.mock.method(console, "warn", () => {});
+  const page = { location: new URL(`${server.url}v1/stream/former/`), document: { baseURI: `${server.url}v1/stream/based/` } };
+  Object.assign(globalThis, page);
+  const opening = Replica.open("list", options);
+  for (const name of Object.keys(page)) Reflect.deleteProperty(globalThis, name);
+  const replica = await opening;
+  await replica.settled();
+  await replica.close();
+  assert.deepEqual([await messages("former/list"), await messages("based/list")], [["sent", "pending"], []]);
+  assert.match(`${warn.mock.calls[0]?.arguments[0]}`, /no longer means .*former\/list/);
+});

@@ -285,3 +285,49 @@ test("a tab that wakes empties a removed replica before it closes, however late 
   await becomes(() => run(wakes, "replicas.woken.status.error?.kind"), "Closed");
   assert.deepEqual(await run(wakes, "[shown.woken, heard]"), [[], [[true, 0], [false, 1], [true, 0], "Closed"]]);
 });
+
+/** Opens a tab at a nested route, with `Replica` and a `<base>` element as globals. @param {string} href */
+async function newPageWithBase(href) {
+  const page = await site.newPage();
+  await run(page, `{
+    history.pushState(null, "", "/orders/7");
+    globalThis.base = Object.assign(document.head.appendChild(document.createElement("base")), { href: "${href}" });
+    Object.assign(globalThis, await import(location.origin + "/src/replica.js"));
+  }`);
+  return page;
+}
+
+test("relative URLs follow the page's base element", async () => {
+  const page = await newPageWithBase("/");
+  await run(page, 'void (globalThis.log = await proglog.Log.open("based", { wasmUrl: "dist/proglog_bg.wasm", workerUrl: "src/worker.js" }))');
+  await run(page, `{
+    base.href = "${server.url}";
+    globalThis.replica = await Replica.open("v1/stream/based", { user: "based", type: "text/plain", create: true });
+    await replica.settled();
+    replica.watch((list, { value }) => [...list, value], [], (list) => (globalThis.list = list));
+    await log.append("shipped");
+    log.syncTo("v1/stream/based").catch(() => {});
+  }`);
+  await becomes(() => run(page, "globalThis.list"), ["shipped"]);
+});
+
+test("records that are pending under a URL that ignored the base element are sent once", async () => {
+  const pages = [await newPageWithBase(server.url), await newPageWithBase(server.url)];
+  const [page] = /** @type {[Page]} */ (pages);
+  // One page has written to both replicas, so the ids in the new one are higher.
+  await run(page, `{
+    const open = (url) => Replica.open(url, { user: "moved", online: false });
+    const [former, removed, right] = await Promise.all([location.origin + "/orders/v1/stream/moved", location.origin + "/orders/v1/stream/gone", base.href + "v1/stream/moved"].map(open));
+    await former.appendBatch([{ value: "a", key: "k" }, { value: "b" }]);
+    await former.append("c");
+    await removed.append("gone");
+    await right.append("right");
+    await Promise.all([former.close(), removed.close(), right.close()]);
+    await Replica.remove("v1/stream/gone", { user: "moved" });
+  }`);
+  const reopen = 'void (await (globalThis.replica = await Replica.open("v1/stream/moved", { user: "moved", create: true })).settled())';
+  await Promise.all(pages.map((page) => run(page, reopen)));
+  const confirmed = await run(page, "new Promise((resolve) => replica.subscribe(({ confirmed }) => resolve(confirmed.map(({ key, value }) => [key ?? '', value]))))");
+  assert.deepEqual(confirmed, [["", "right"], ["k", "a"], ["", "b"], ["", "c"]]);
+  assert.deepEqual(await run(page, '(await (await Device.open({ user: "moved" })).replicas()).map(({ url }) => url)'), [`${server.url}v1/stream/moved`]);
+});

@@ -8,7 +8,8 @@ import { callBack } from "./callbacks.js";
 import { Client } from "./client.js";
 import { Drain } from "./drain.js";
 import { Codec, asList, summaryOf } from "./entries.js";
-import { NEW_TOKEN, checkReplicaOptions, creationOf, storedTargetOf, targetOf } from "./options.js";
+import { rescuePending } from "./former.js";
+import { NEW_TOKEN, checkReplicaOptions, creationOf, formerTargetOf, storedTargetOf, targetOf } from "./options.js";
 import { NO_BYTES, encode } from "./records.js";
 import { Status as Observed, attempt } from "./status.js";
 import { Watch } from "./watch.js";
@@ -362,7 +363,7 @@ export class ReplicaBase {
    */
   async #open(url, homeOf, isOnline) {
     // Where a server renders a page, both fail, and the home's error is the one that helps.
-    const [home, target] = await Promise.all([homeOf(this.#options), targetOf(url), removals]);
+    const [home, target, former] = await Promise.all([homeOf(this.#options), targetOf(url), formerTargetOf(url), removals]);
     const client = (this.#client = await Client.take(home));
     const wish = this.#wish;
     [this.#target, this.#queue, wish.id] = [target, client.queueOf(target.name), client.newId()];
@@ -378,6 +379,7 @@ export class ReplicaBase {
     client.listeners.set(wish.id, listener);
     try {
       await this.#ask("attach", { ...wish }, "create");
+      if (former) await this.#rescue(former, isOnline);
     } catch (error) {
       await this.close();
       throw error;
@@ -396,6 +398,27 @@ export class ReplicaBase {
     // Delay connecting by one call, so that an immediate subscriber first sees the locally stored records.
     this.#ask("look").then(() => this.#attach(wish), () => {});
     return this;
+  }
+
+  /**
+   * Takes care of the records that an earlier version has left pending under another URL. After a failure they stay
+   * there, and the next opening tries again.
+   *
+   * @param {import("./hub.js").Target} former
+   * @param {boolean} isOnline
+   */
+  async #rescue(former, isOnline) {
+    const [client, wish, { token, rebase, resend }] = [this.#client, this.#wish, this.#options];
+    const append = (/** @type {Uint8Array} */ entries, /** @type {string} */ id) => {
+      wish.isReading = false;
+      return this.#queue.append(/** @type {any} */ ({ target: this.#target, entries, id, seen: rebase && 0, wish }));
+    };
+    const drain = async () => {
+      if (isOnline) await client.keep(new Drain(client, former, { create: wish.create, revive: wish.revive, resends: Boolean(resend) }, token));
+    };
+    await rescuePending(client, former, append, drain).catch((error) => {
+      if (error.kind !== "Closed") console.warn(`proglog: the pending records of ${former.url} were not moved: ${error.message}`);
+    });
   }
 
   /** @param {ProglogError} error */
@@ -537,9 +560,14 @@ export class ReplicaBase {
 export async function remove(url, options, homeOf) {
   checkReplicaOptions(options);
   const run = async () => {
-    const prefix = url === null ? "" : (await storedTargetOf(url)).name;
+    const targets = url === null ? [{ name: "" }] : await Promise.all([formerTargetOf(url), storedTargetOf(url)]);
     const client = await Client.take(await homeOf(options));
-    await client.idle().then(() => client.connection.call("remove", [prefix])).finally(() => client.release());
+    try {
+      await client.idle();
+      for (const target of targets) if (target) await client.connection.call("remove", [target.name]);
+    } finally {
+      await client.release();
+    }
   };
   const removal = run();
   removals = Promise.allSettled([removals, removal]).then(() => {});

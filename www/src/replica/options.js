@@ -2,6 +2,7 @@
 
 import { checkNumber, checkOptions, invalid } from "../check.js";
 import { digest } from "../digest.js";
+import { resolveUrl } from "../url.js";
 
 /** @template [T=any] @typedef {import("./entries.js").Entry<T>} Entry */
 /** @template [T=any] @typedef {import("./entries.js").NewEntry<T>} NewEntry */
@@ -99,7 +100,7 @@ export async function targetOf(given, isPrefix = false) {
 export async function storedTargetOf(given, isPrefix = false) {
   let url = "";
   try {
-    const { origin, pathname, username } = new URL(given, globalThis.location?.href);
+    const { origin, pathname, username } = resolveUrl(given);
     // Normalize the percent-encoding, so that all spellings of a stream's URL map to one replica.
     if (!username) url = origin + decodeURIComponent(pathname).split("/").map(encodeURIComponent).join("/");
   } catch {
@@ -111,6 +112,24 @@ export async function storedTargetOf(given, isPrefix = false) {
   }
   if (!/^https?:.*\/v1\/stream\/./.test(url)) throw invalid("the URL is not that of a stream; give one like https://logs.example/v1/stream/NAME");
   return { url, name: await nameOf(url) };
+}
+
+/**
+ * Returns the replica that a URL meant up to version 0.6.0, which ignored `<base href>`, if that is another one. Call it
+ * before awaiting anything, because the page's URL may change.
+ *
+ * @param {string | URL} given
+ */
+export async function formerTargetOf(given) {
+  try {
+    const former = new URL(given, globalThis.location?.href);
+    if (former.href === resolveUrl(given).href) return undefined;
+    const [target, current] = await Promise.all([storedTargetOf(former), storedTargetOf(given)]);
+    return target.name === current.name ? undefined : target;
+  } catch {
+    // The URL was refused then, or is now.
+    return undefined;
+  }
 }
 
 /** @param {object} options */
