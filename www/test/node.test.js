@@ -17,6 +17,7 @@ import { Worker } from "node:worker_threads";
 import { LogBase } from "../src/base.js";
 import { Log, ProglogError } from "../src/node.js";
 import { lock } from "../src/node/lock.js";
+import { Replica } from "../src/node/replica.js";
 import { Wasi } from "../src/node/wasi.js";
 import * as tar from "../src/tar.js";
 import { PROGRAM, Scratch, Server, nativeStore } from "./program.js";
@@ -206,6 +207,34 @@ test("new and rewritten files are as private as the log's stores", { skip: IS_WI
     for (const path of paths()) assert.equal(fs.statSync(path).mode & 0o777, 0o600, `${path} after ${change}`);
   }
   await log.close();
+});
+
+test("what root creates in a service's directory belongs to the service", { skip: process.getuid?.() !== 0 && "needs root" }, async () => {
+  const [service, parent] = [65534, join(scratch.path, "service")];
+  for (const path of [parent, join(parent, "empty")]) {
+    mkdirSync(path, { mode: 0o750 });
+    fs.chownSync(path, service, service);
+  }
+  const log = await Log.open(join(parent, "new", "orders"), { segmentBytesMax: 4096 });
+  const check = (/** @type {unknown} */ after) => {
+    for (const name of readdirSync(parent, { recursive: true, encoding: "utf8" })) {
+      const found = fs.statSync(join(parent, name));
+      assert.deepEqual([found.uid, found.gid, found.mode & 0o777], [service, service, found.isFile() ? 0o640 : 0o750], `${name} after ${after}`);
+    }
+  };
+  for (let n = 0; n < 5; n++) await log.append("x".repeat(3000));
+  const archive = await log.export();
+  for (const change of [() => {}, () => log.redact(1n), () => log.truncateAfter(2n), () => log.reset(), () => log.close()]) check((await change(), change));
+  for (const name of ["empty", "imported"]) await (await Log.import(join(parent, name), archive)).close();
+  const replica = await Replica.open("http://127.0.0.1/v1/stream/list", { directory: join(parent, "replicas"), online: false });
+  await replica.append("milk");
+  await replica.close();
+  check("imports and a replica");
+
+  // In a directory such as /tmp, root keeps what it creates.
+  fs.chmodSync(parent, 0o1777);
+  await (await Log.open(join(parent, "of root"))).close();
+  assert.deepEqual(["", "0.store"].map((name) => fs.statSync(join(parent, "of root", name)).uid), [0, 0]);
 });
 
 test("without the program flock, perl takes the lock", { skip: !PERL && "needs perl" }, async () => {

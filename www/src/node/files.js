@@ -24,6 +24,7 @@ import { basename, dirname, join } from "node:path";
 import { checkName, invalid } from "../check.js";
 import { FORMAT_FILE, ProglogError, isOutOfMemory, newerFormat, toProglogError } from "../error.js";
 import { LOCK_FILE, lock } from "./lock.js";
+import { createFile, giveNewDirectory } from "./owner.js";
 import { IS_WINDOWS, checkUnheld, isFileName, removeAll, syncDirectory, unlink, whileHeld } from "./system.js";
 import { exists, list } from "./wasi.js";
 
@@ -80,7 +81,9 @@ export class DiskFiles {
     const target = isThere ? realpathSync(directory) : directory;
     const beside = `${target}.importing-${crypto.randomUUID()}`;
     // A private directory must stay private.
-    mkdirSync(beside, { mode: isThere ? (lstatSync(target).mode & 0o077) | 0o700 : 0o777 });
+    const replaced = isThere ? lstatSync(target) : undefined;
+    mkdirSync(beside, { mode: replaced ? (replaced.mode & 0o077) | 0o700 : 0o777 });
+    giveNewDirectory(beside, replaced);
     try {
       const files = new DiskFiles(beside, isLocked ? lock(beside) : undefined);
       files.#target = target;
@@ -316,6 +319,7 @@ function makeDirectory(directory) {
   if (dirname(directory) !== directory) makeDirectory(dirname(directory));
   try {
     mkdirSync(directory);
+    giveNewDirectory(directory);
   } catch (error) {
     // Ignore the error if another process created the directory in the meantime.
     if (!existsSync(directory)) throw error;
@@ -337,6 +341,7 @@ function openFile(path, how) {
   }
   const { O_RDONLY, O_WRONLY, O_TRUNC, O_APPEND, O_CREAT, O_NOFOLLOW = 0, O_NONBLOCK = 0 } = constants;
   const flags = { r: O_RDONLY, "r+": constants.O_RDWR, w: O_WRONLY | O_TRUNC | O_CREAT, a: O_WRONLY | O_APPEND | O_CREAT }[how];
+  if (!found && flags & O_CREAT) return createFile(path, flags | O_NOFOLLOW | O_NONBLOCK);
   return whileHeld(() => openSync(path, flags | O_NOFOLLOW | O_NONBLOCK, 0o644));
 }
 

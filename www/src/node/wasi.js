@@ -18,6 +18,7 @@ import {
 } from "node:fs";
 import { dirname, join } from "node:path";
 
+import { createFile } from "./owner.js";
 import { IS_WINDOWS, checkUnheld, codeOf, isFileName, syncData, syncDirectory, unlink, whileHeld } from "./system.js";
 
 /** The directory's path as the guest sees it. Distinctive, so that it can be found and replaced in error messages. */
@@ -194,20 +195,22 @@ export class Wasi {
       (how & O_TRUNCATE ? constants.O_TRUNC : 0) |
       (constants.O_NOFOLLOW ?? 0);
     const isNew = (how & O_CREATE) !== 0 && !exists(name);
-    const mode = isNew ? this.#modeIn(dirname(name)) : undefined;
-    const own = whileHeld(() => openSync(name, flags | (isNew ? constants.O_CREAT : 0), mode));
+    const own = isNew ? createFile(name, flags, this.#storeIn(dirname(name))) : whileHeld(() => openSync(name, flags));
     if (isNew) syncDirectory(dirname(name));
     return this.#add({ fd: own, path: name, at: 0 }, opened);
   }
 
-  /** Returns the mode of a log's new file, which is as private as the log's open stores. @param {string} directory */
-  #modeIn(directory) {
-    let mode = 0o644;
+  /** Returns the owner of a log's open stores, and the mode that they all allow. @param {string} directory */
+  #storeIn(directory) {
+    /** @type {import("./owner.js").Owner | undefined} */
+    let owner;
     for (const file of this.#files.values()) {
       const isStore = typeof file === "object" && file.path.endsWith(".store") && dirname(file.path) === directory;
-      if (isStore) mode &= fstatSync(file.fd).mode;
+      if (!isStore) continue;
+      const { uid, gid, mode } = fstatSync(file.fd);
+      owner = { uid, gid, mode: mode & (owner?.mode ?? mode) };
     }
-    return mode | 0o600;
+    return owner;
   }
 
   /**
