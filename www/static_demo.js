@@ -25,8 +25,9 @@ const here = dirname(fileURLToPath(import.meta.url));
  * and have the same paths as on the server.
  *
  * @param {string} directory an absolute path
+ * @param {string} [manualUrl] the manual's URL, if it is published with the demo. Otherwise the page says where to find it
  */
-export async function writeDemo(directory) {
+export async function writeDemo(directory, manualUrl) {
   await build({
     absWorkingDir: here,
     entryPoints: { "page/main": "./page/main.js", "src/worker": "proglog/worker" },
@@ -43,7 +44,8 @@ export async function writeDemo(directory) {
   });
   await cp(createRequire(import.meta.url).resolve("proglog/proglog.wasm"), join(directory, "dist/proglog_bg.wasm"));
   for (const name of ["style.css", "icon.svg"]) await cp(join(here, "page", name), join(directory, name));
-  const html = await readFile(join(here, "page/index.html"), "utf8");
+  let html = await readFile(join(here, "page/index.html"), "utf8");
+  if (manualUrl) html = html.replace('href="#manual"', `href="${manualUrl}"`).replace(/<footer id="manual"[^]*<\/footer>/, "");
   await writeFile(join(directory, "index.html"), html.replace('data-engine=""', 'data-engine="none"'));
 }
 

@@ -21,7 +21,7 @@ process.env["PATH"] = dirname(resolve(program)) + delimiter + process.env["PATH"
 
 rmSync(WORK, { recursive: true, force: true });
 stageManual();
-await writeDemo(join(STAGE, "demo"));
+await writeDemo(join(STAGE, "demo"), "../docs/index.html");
 cpSync(join(ROOT, "packaging/site/style.css"), join(STAGE, "style.css"));
 cpSync(rustdoc, join(STAGE, "rust"), { recursive: true, filter: (path) => !/\.(json|md)$/.test(path) });
 const reference = [...writeCommands(program), ...(await writeServer()), writeJavaScript(), { "Rust API": "rust/proglog/index.html" }];

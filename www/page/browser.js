@@ -59,7 +59,7 @@ export class BrowserLog {
   /** Removes the oldest segment, and returns its summary. */
   async removeOldestSegment() {
     const [oldest] = await this.segments();
-    if (!oldest || oldest.next === oldest.base) throw new Error("This log has no records to remove");
+    if (!oldest || oldest.next === oldest.base) throw new Error("There were no records to remove");
     await this.#open.truncateBefore(oldest.next);
     return oldest;
   }

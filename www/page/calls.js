@@ -16,6 +16,18 @@ import { size, textOf } from "./text.js";
  * @property {() => Promise<import("./panel.js").Offsets>} offsets
  */
 
+/** A read found no record. Both hosts report that in the same words. */
+export class NoRecord extends Error {
+  /**
+   * @param {string} message
+   * @param {bigint} [untilOffset] the message is true until a record with this offset is appended
+   */
+  constructor(message, untilOffset) {
+    super(message);
+    this.untilOffset = untilOffset;
+  }
+}
+
 /** Longer values are truncated for display. */
 const LITERAL_BYTES_MAX = 64;
 /** For a record of this size or more, the page cannot tell which export the server calls. */
@@ -36,8 +48,12 @@ export function browserCalls(log) {
     },
     appendEach: (records) => Promise.all(records.map((record) => log.append(record))),
     async read(offset) {
-      const record = await log.read(offset);
-      if (!record) throw new RangeError(`This log has no record ${offset} yet`);
+      const record = await log.read(offset).catch((error) => {
+        if (error.kind === "Gap") throw noRecord(offset, true);
+        // The largest offset is an invalid argument.
+        if (error.kind !== "OffsetOutOfRange" && error.kind !== "InvalidArgument") throw error;
+      });
+      if (!record) throw noRecord(offset, offset < (await log.offsets()).lowestOffset);
       return { call: ["read", `(${offset})`], value: record.value, record };
     },
     offsets: () => log.offsets(),
@@ -58,14 +74,25 @@ export function serverCalls(server) {
     },
     appendEach: (records) => Promise.all(records.map(({ value, key }) => server.append(value, key))),
     async read(offset) {
-      const value = await server.read(offset);
+      const value = await server.read(offset).catch(async (error) => {
+        if (error.status !== 404 && error.status !== 410) throw error;
+        throw noRecord(offset, error.status === 410 || offset < (await server.offsets()).lowestOffset);
+      });
       // That response is JSON, so the frame's bytes need a second request.
       const [record] = await server.readBatch(offset, 1);
-      if (record?.offset !== offset) throw new RangeError(`This log no longer has record ${offset}`);
+      if (record?.offset !== offset) throw noRecord(offset, true);
       return { call: hasModule ? ["read", `(${offset})`] : ["GET", ` /?offset=${offset}`], value, record };
     },
     offsets: () => server.offsets(),
   };
+}
+
+/**
+ * @param {bigint} offset
+ * @param {boolean} isRemoved
+ */
+function noRecord(offset, isRemoved) {
+  return isRemoved ? new NoRecord(`Record ${offset} was removed.`) : new NoRecord(`There is no record ${offset} yet.`, offset);
 }
 
 /** Returns a value as quoted text, or its size if it is binary. @param {Uint8Array} value */

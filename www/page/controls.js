@@ -3,13 +3,17 @@
 import { toBytes } from "../frame.js";
 import { control, find, onSubmit } from "./dom.js";
 import { Status } from "./status.js";
-import { OFFSET_MAX, fromHex, offsetOf } from "./text.js";
+import { OFFSET_MAX, fromHex, offsetOf, reason } from "./text.js";
 
 /** @typedef {import("./hosts.js").Host} Host */
+/** @typedef {import("./hosts.js").OnFailure} OnFailure */
+
+const PLACES = { browser: "In this browser", server: "On the server" };
 
 export class Controls {
   #root;
-  #status;
+  /** The status line of each control, with the failures of its latest call. @type {Map<Status, Map<Host, string>>} */
+  #failures = new Map();
   #hosts;
 
   /**
@@ -19,10 +23,19 @@ export class Controls {
   constructor(root, hosts) {
     this.#hosts = hosts;
     this.#root = root;
-    this.#status = new Status(find(root, ".status"));
-    onSubmit(find(root, "form[name=append]"), () => this.#send((host) => host.append(this.#record())));
-    onSubmit(find(root, "form[name=read]"), () => this.#send((host) => host.read(this.#offset())));
-    control(root, "hundred").addEventListener("click", () => this.#send((host) => host.appendMany(this.#record(), 100)));
+    const [append, read] = [find(root, "form[name=append]"), find(root, "form[name=read]")];
+    onSubmit(append, this.#sender(append, (host, onFailure) => host.append(this.#record(), onFailure)));
+    onSubmit(read, this.#sender(read, (host, onFailure) => host.read(this.#offset(), onFailure)));
+    const appendMany = this.#sender(find(root, "details"), (host, onFailure) => host.appendMany(this.#record(), 100, onFailure));
+    control(root, "hundred").addEventListener("click", appendMany);
+  }
+
+  /** Removes the messages of earlier calls. */
+  clear() {
+    for (const [status, failures] of this.#failures) {
+      failures.clear();
+      status.say("");
+    }
   }
 
   /** The name of the one host that gets the calls, or "both". */
@@ -30,12 +43,33 @@ export class Controls {
     return this.#checked("target");
   }
 
-  /** Starts a call in each selected host, or says why the input is invalid. @param {(host: Host) => void} call */
-  #send(call) {
-    void this.#status.tell(async () => {
-      for (const host of this.#hosts) if (this.target === "both" || this.target === host.name) call(host);
-      return "";
-    });
+  /**
+   * Returns a function that starts a call in each selected host. Invalid input and failures appear beside the control.
+   *
+   * @param {HTMLElement} parent has the control and its status line
+   * @param {(host: Host, onFailure: OnFailure) => void} call
+   */
+  #sender(parent, call) {
+    const status = new Status(find(parent, ".status"));
+    return () => {
+      this.clear();
+      /** @type {Map<Host, string>} */
+      const failures = new Map();
+      this.#failures.set(status, failures);
+      const hosts = this.#hosts.filter(({ name }) => this.target === "both" || this.target === name);
+      try {
+        for (const host of hosts) {
+          call(host, (message) => {
+            if (this.#failures.get(status) !== failures) return;
+            failures.set(host, message);
+            const summary = summaryOf(hosts, failures);
+            status.say(summary, summary !== "");
+          });
+        }
+      } catch (error) {
+        status.say(reason(error), true);
+      }
+    };
   }
 
   #record() {
@@ -56,4 +90,16 @@ export class Controls {
   #checked(name) {
     return find(this.#root, `[name=${name}]:checked`).getAttribute("value");
   }
+}
+
+/**
+ * Returns the hosts' common failure, or else each failure with its host.
+ *
+ * @param {Host[]} hosts
+ * @param {Map<Host, string>} failures
+ */
+function summaryOf(hosts, failures) {
+  const messages = hosts.map((host) => failures.get(host) ?? "");
+  if (new Set(messages).size === 1) return messages[0] ?? "";
+  return hosts.flatMap(({ name }, n) => (messages[n] ? `${PLACES[name]}: ${messages[n]}` : [])).join(" ");
 }

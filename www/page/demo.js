@@ -2,20 +2,16 @@
 
 import { Device } from "./demo_device.js";
 import { DemoRecords } from "./demo_records.js";
+import { TTL_SECONDS, newStreamName } from "./demo_streams.js";
 import { control, copyOf, find } from "./dom.js";
 import { ServerError, pathOf, request } from "./server.js";
 import { session } from "./session.js";
 import { Status } from "./status.js";
 import { Stored } from "./stored.js";
-import { hex, reason } from "./text.js";
+import { reason } from "./text.js";
 
 /** @typedef {{ stream: string, offline: string[] }} Started the demo's stream, and the devices whose network is off */
 
-/** The stream expires after this long without use. */
-const TTL_SECONDS = 86_400;
-const NO_RIGHTS =
-  "This token may not create, append to and read a stream for the demo. Log in with one that may, such as that of: " +
-  "proglog token FILE demo --admin 'demo/*'";
 const NO_FILES =
   "The devices keep their copies in the browser’s file system (OPFS), which this window does not offer. " +
   "Open the page over HTTPS or on localhost, in a window that is not private, in a current Chrome, Firefox or Safari.";
@@ -67,8 +63,7 @@ class Demo {
 
   async #start() {
     if (this.#started || stored.get()) return this.#resume();
-    const stream = newName();
-    if (!stream) throw new Error(NO_RIGHTS);
+    const stream = newStreamName("demo/");
     if (!navigator.storage?.getDirectory) throw new Error(NO_FILES);
     try {
       // Open the devices first, so that no stream is created if the browser cannot store replicas.
@@ -161,14 +156,6 @@ async function create(stream) {
     if (!(error instanceof ServerError && error.status === 501)) throw error;
     await request(pathOf("stream", stream), { method: "PUT", headers });
   }
-}
-
-/** Returns a random stream name that the token may create, append to and read, or undefined if it allows none. */
-function newName() {
-  const last = `demo/${hex(crypto.getRandomValues(new Uint8Array(4)))}`;
-  const rights = /** @type {const} */ (["create", "append", "read"]);
-  const prefixes = rights.flatMap((right) => session.patterns(right)).filter((it) => it.endsWith("*")).map((it) => it.slice(0, -1));
-  return ["", ...prefixes].map((prefix) => prefix + last).find((name) => rights.every((right) => session.allows(right, name)));
 }
 
 /** @type {import("./main.js").OpenView} */

@@ -2,7 +2,7 @@
 
 import { decodeFrame } from "../frame.js";
 import { BrowserLog } from "./browser.js";
-import { browserCalls, serverCalls } from "./calls.js";
+import { NoRecord, browserCalls, serverCalls } from "./calls.js";
 import { Controls } from "./controls.js";
 import { control, copyOf, find, pause } from "./dom.js";
 import { Dump, ENTRY_BYTES } from "./dump.js";
@@ -32,26 +32,30 @@ const section = (/** @type {string} */ name) => find(root, `section.${name}`);
 const browserLog = new BrowserLog();
 const server = new Server();
 
-const browser = new Panel(find(root, ".logs"), {
+const browser = new Panel(find(front, "[data-host=browser]"), {
   title: "This browser",
-  about: "The core runs as a wasm module in a worker and keeps its files in the origin private file system. All tabs share the log.",
   readBatch: (from, bytesMax, options) => browserLog.readBatch(from, bytesMax, options),
   offsets: () => browserLog.offsets(),
   whereOpen: () => browserLog.role && WHERE_OPEN[browserLog.role],
   onChoose: (record) => void choose(record.offset),
-  onChange({ lowestOffset, nextOffset }) {
-    browserHost.removeBelow(lowestOffset);
-    if (chosen !== undefined && (chosen < lowestOffset || chosen >= nextOffset)) forget();
+  onChange(offsets) {
+    browserHost.update(offsets);
+    if (chosen !== undefined && (chosen < offsets.lowestOffset || chosen >= offsets.nextOffset)) forget();
     else void picture.update();
+    void shipping.update();
+    void storage.show();
   },
 });
 
-const remote = new Panel(find(root, ".logs"), {
+const remote = new Panel(find(front, "[data-host=server]"), {
   title: "The server",
-  about: "The server stores records in the same format. This is its log at /, with what other clients append. For a stream’s bytes, choose a record under Streams.",
   readBatch: (from, bytesMax, options) => server.readBatch(from, bytesMax, options),
   offsets: () => server.offsets(),
   onChoose: chooseOfServerLog,
+  onChange(offsets) {
+    serverHost.update(offsets);
+    if (chosenOfServer !== undefined && chosenOfServer < offsets.lowestOffset) forget();
+  },
 });
 
 const browserHost = new Host("browser", () => opening.then(() => browserCalls(browserLog)));
@@ -61,10 +65,11 @@ const controls = new Controls(find(front, ".controls"), hosts);
 const picture = new Picture(find(front, ".picture"), browserLog);
 const note = new Status(find(front, ".picture .status"));
 const dump = new Dump(section("bytes"));
-const shipping = new Shipping(section("shipping"), browserLog, SERVER_URL);
-const storage = new Storage(section("shipping"), browserLog, {
+const shipping = new Shipping(section("shipping"), browserLog);
+const storage = new Storage(section("kept"), browserLog, {
   onDelete: () => shipping.stop(),
-  onReopened() {
+  onReopened(isDeleted) {
+    if (isDeleted) shipping.forget();
     forget();
     note.say("");
     browserHost.clear();
@@ -80,12 +85,10 @@ browserHost.onRecord = ({ offset }, action) => {
   if (action === "read") browser.reveal(offset);
   void choose(offset);
 };
-browserHost.onRead = async (offset) => {
-  const offsets = await browserLog.offsets().catch(() => undefined);
-  if (!offsets || (offset >= offsets.lowestOffset && offset < offsets.nextOffset)) return;
-  forget();
-  note.say(offset < offsets.lowestOffset ? `The segment with offset ${offset} was removed.` : `No segment has offset ${offset} yet.`);
+browserHost.onError = (error) => {
+  if (error instanceof NoRecord && chosen !== undefined) forget();
 };
+serverHost.onError = () => remote.showCommand("");
 serverHost.onRecord = (record, action) => {
   const { offset, value, key = new Uint8Array() } = record;
   if (action === "read") remote.reveal(offset);
@@ -103,6 +106,8 @@ picture.onPoint = (offset) => {
 
 /** The offset of the chosen record, if it is in this browser's log. @type {bigint | undefined} */
 let chosen;
+/** The offset of the chosen record, if it is in the server's log at `/`. @type {bigint | undefined} */
+let chosenOfServer;
 /** Counts the requests to show a record. A result that arrives after a newer request is ignored. */
 let shows = 0;
 /** The latest attempt to open this browser's log. */
@@ -113,7 +118,7 @@ let removing = Promise.resolve();
 async function removeOldestSegment() {
   await opening;
   const { base, next } = await browserLog.removeOldestSegment();
-  return `Deleted ${base}.index and ${base}.store. The log now begins at offset ${next}.`;
+  return `Deleted ${base}.index and ${base}.store, with the records below offset ${next}.`;
 }
 
 /**
@@ -133,7 +138,7 @@ async function choose(offset, isNear = false) {
   // The record was removed but is still in the list. Keep showing and marking the previous one.
   if (offset < lowestOffset) browser.mark(chosen);
   if (offset < lowestOffset || offset >= nextOffset) return;
-  chosen = offset;
+  [chosen, chosenOfServer] = [offset, undefined];
   browser.mark(offset);
   remote.mark(undefined);
   await Promise.all([showBytes(offset), picture.show(offset)]);
@@ -154,13 +159,15 @@ function chooseOfServer(log, record) {
 /** @param {LogRecord} record a record of the server's log at `/` */
 function chooseOfServerLog(record) {
   chooseOfServer("The server", record);
+  chosenOfServer = record.offset;
   remote.mark(record.offset);
 }
 
 function forget() {
   shows++;
-  chosen = undefined;
+  chosen = chosenOfServer = undefined;
   browser.mark(undefined);
+  remote.mark(undefined);
   void picture.show(undefined);
   dump.clear();
 }
@@ -185,7 +192,7 @@ async function showBytes(offset) {
     // place.
     const isThere = frame.length === record.frame.length && frame.some((byte) => byte !== 0);
     const onDisk = isThere ? decodeFrame(frame) : record;
-    if (show === shows) dump.show("This browser", onDisk, { segment, position, entry });
+    if (show === shows) dump.show("This browser", onDisk, { segment, position, entry, isWritten: isThere });
   } catch {
     // The record was removed, or the log closed, during the read. Other parts of the page report that.
   }
@@ -205,7 +212,6 @@ async function openBrowserLog() {
   }
   // Initially select the last record, by asking for the one nearest to a huge offset.
   if (shows === 0) await choose(2n ** 64n, true);
-  await storage.show();
 }
 
 /**
@@ -221,7 +227,6 @@ async function chooseOfStream(name, offset, signal) {
     const record = await readRecord(name, offset, signal);
     if (show !== shows) return;
     chooseOfServer(nameText(name), record);
-    remote.mark(undefined);
   } catch (error) {
     if (show !== shows || signal.aborted) return;
     forget();
@@ -243,7 +248,8 @@ export function open(parent, signal) {
   signal.addEventListener("abort", () => {
     // Forget the results, because the next login may lack the right to read them.
     for (const host of hosts) host.clear();
-    remote.showCommand("");
+    if (chosen === undefined) forget();
+    controls.clear();
     remote.stop();
     shipping.stop();
   });

@@ -9,9 +9,10 @@ import { count, describe, hex, timeOf } from "./text.js";
 
 /**
  * A record's place in the files of its log: the base offset of its segment, the position in the store, and the bytes of
- * the index entry, which are empty while the index lags behind.
+ * the index entry, which are empty while the index lags behind. `isWritten` is false while the frame is only
+ * in memory.
  *
- * @typedef {{ segment: bigint, position: bigint, entry: Uint8Array }} Place
+ * @typedef {{ segment: bigint, position: bigint, entry: Uint8Array, isWritten: boolean }} Place
  */
 
 /** If a frame has more rows than this, only the first and the last ones are shown. */
@@ -68,7 +69,7 @@ export class Dump {
     this.#shown = { record, place };
     const bytes = count(record.frame.length);
     this.#about.textContent = place
-      ? `${of}, record ${record.offset}: ${bytes} bytes of ${place.segment}.store from position ${count(place.position)} on, read from the file.`
+      ? `${of}, record ${record.offset}: ${bytes} bytes of ${place.segment}.store from position ${count(place.position)} on, ${place.isWritten ? "read from the file" : "not yet written when they were read"}.`
       : `${of}, record ${record.offset}: ${bytes} bytes, as they are in the server’s store. The REST API does not give their position.`;
     this.#frame.hidden = false;
     this.#showFields(record, place);

@@ -1,17 +1,17 @@
-// A host's card on the first screen: its latest append and read, and the bytes of the record.
+// The upper part of a host's card: its latest append and read.
 
-import { literal } from "./calls.js";
+import { NoRecord, literal } from "./calls.js";
 import { element, find } from "./dom.js";
 import { front } from "./front.js";
 import { Status } from "./status.js";
-import { counted, hex } from "./text.js";
+import { counted, reason } from "./text.js";
 
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
 /** @typedef {import("./calls.js").Calls} Calls */
 /** @typedef {import("./calls.js").Entered} Entered */
+/** @typedef {(message: string) => void} OnFailure is called again, with "", when the message is no longer true */
 
-/** Longer fields are truncated for display. */
-const FIELD_BYTES_MAX = 64;
+const NO_RECORD_SHOWN = "Append or read a record to see its bytes.";
 
 export class Host {
   #root;
@@ -19,12 +19,14 @@ export class Host {
   #calls;
   /** Settles when the latest call is done. Calls run in order, and do not wait for the other host. */
   #last = Promise.resolve();
+  /** Set if the latest call found no record. @type {{ error: NoRecord, onFailure: OnFailure } | undefined} */
+  #missing;
 
   name;
   /** Called with each record that the user has appended or read. @type {(record: LogRecord, action: "append" | "read") => void} */
   onRecord = () => {};
-  /** Called when the user reads an offset, before the result is known. @type {(offset: bigint) => void} */
-  onRead = () => {};
+  /** Called when a call has failed. @type {(error: unknown) => void} */
+  onError = () => {};
 
   /**
    * @param {"browser" | "server"} name
@@ -32,7 +34,7 @@ export class Host {
    */
   constructor(name, calls) {
     this.name = name;
-    this.#root = find(front, `[data-host=${name}]`);
+    this.#root = find(front, `[data-host=${name}] .latest`);
     this.#empty = /** @type {HTMLElement} */ (this.#root.cloneNode(true));
     this.#calls = calls;
   }
@@ -42,6 +44,7 @@ export class Host {
     const empty = /** @type {HTMLElement} */ (this.#empty.cloneNode(true));
     this.#root.replaceWith(empty);
     this.#root = empty;
+    this.#forgetMissing();
   }
 
   /** Shows the log's last record, without calling `onRecord`. */
@@ -54,26 +57,36 @@ export class Host {
     this.#run(undefined, () => offset);
   }
 
-  /** Stops showing the record if the log now begins after it. @param {bigint} lowestOffset */
-  removeBelow(lowestOffset) {
+  /** Removes the results that a change of the log has outdated. @param {import("./panel.js").Offsets} offsets */
+  update({ lowestOffset, nextOffset }) {
     this.#last = this.#last.then(() => {
       const card = this.#root;
+      const status = new Status(find(card, ".status"));
+      if (nextOffset > (this.#missing?.error.untilOffset ?? nextOffset)) {
+        this.#forgetMissing();
+        status.say(NO_RECORD_SHOWN);
+      }
       const shown = card.dataset["shown"];
       if (shown === undefined || BigInt(shown) >= lowestOffset) return;
       delete card.dataset["shown"];
-      for (const part of ["[data-call=read]", "dl"]) find(card, part).replaceChildren(...find(this.#empty, part).cloneNode(true).childNodes);
+      find(card, "[data-call=read]").replaceWith(find(this.#empty, "[data-call=read]").cloneNode(true));
       // Keep the error of a later call.
-      if (!card.querySelector(".status.failed")) new Status(find(card, ".status")).say(`Record ${shown} was removed with its segment.`);
+      if (!card.querySelector(".status.failed")) status.say(`Record ${shown} was removed.`);
     });
   }
 
-  /** Appends a record, and reads it back. @param {Entered} record */
-  append(record) {
+  /**
+   * Appends a record, and reads it back.
+   *
+   * @param {Entered} record
+   * @param {OnFailure} onFailure
+   */
+  append(record, onFailure) {
     this.#run("append", async (calls, card) => {
       const { call, offset } = await calls.append(record).catch(showFailure(card, "append"));
       showCall(card, "append", call, `offset ${offset}`);
       return offset;
-    });
+    }, onFailure);
   }
 
   /**
@@ -81,41 +94,61 @@ export class Host {
    *
    * @param {Entered} record
    * @param {number} times
+   * @param {OnFailure} onFailure
    */
-  appendMany(record, times) {
+  appendMany(record, times, onFailure) {
     this.#run("append", async (calls, card) => {
       const offsets = await calls.appendEach(Array(times).fill(record)).catch(showFailure(card, "append"));
       const last = offsets.reduce((a, b) => (a > b ? a : b));
       showCall(card, "append", ["", counted(times, "record")], `up to offset ${last}`);
       return last;
-    });
+    }, onFailure);
   }
 
-  /** @param {bigint | undefined} offset undefined for the last record */
-  read(offset) {
-    this.#run("read", async (calls) => offset ?? lastOffset(calls));
+  /**
+   * @param {bigint | undefined} offset undefined for the last record
+   * @param {OnFailure} onFailure
+   */
+  read(offset, onFailure) {
+    this.#run("read", async (calls) => {
+      if (offset !== undefined) return offset;
+      const { lowestOffset, nextOffset } = await calls.offsets();
+      if (nextOffset === lowestOffset) throw new NoRecord("The log has no records. Append one first.", nextOffset);
+      return nextOffset - 1n;
+    }, onFailure);
   }
 
   /**
    * @param {"append" | "read" | undefined} action
    * @param {(calls: Calls, card: HTMLElement) => Promise<bigint | undefined>} begin returns the offset to read and show
+   * @param {OnFailure} [onFailure]
    */
-  #run(action, begin) {
+  #run(action, begin, onFailure = () => {}) {
     const card = this.#root;
+    const status = new Status(find(card, ".status"));
     const run = async () => {
+      this.#forgetMissing();
       const calls = await this.#calls();
       const offset = await begin(calls, card);
-      if (offset === undefined && action) throw new RangeError("This log has no records; append one first");
-      if (offset === undefined) return "Append or read a record to see its bytes.";
-      if (action === "read") this.onRead(offset);
+      if (offset === undefined) return status.say(NO_RECORD_SHOWN);
       const { call, value, record } = await calls.read(offset).catch(showFailure(card, "read"));
       showCall(card, "read", call, literal(value));
-      find(card, "dl").replaceChildren(...fieldsOf(record));
       card.dataset["shown"] = `${offset}`;
       if (action && card === this.#root) this.onRecord(record, action);
-      return `Record ${offset} is a frame of ${counted(record.frame.length, "byte")}:`;
+      status.say(`Record ${offset} is a frame of ${counted(record.frame.length, "byte")}.`);
     };
-    this.#last = this.#last.then(() => new Status(find(card, ".status")).tell(run));
+    this.#last = this.#last.then(run).catch((error) => {
+      if (card !== this.#root) return;
+      if (error instanceof NoRecord) this.#missing = { error, onFailure };
+      status.say(reason(error), true);
+      onFailure(reason(error));
+      this.onError(error);
+    });
+  }
+
+  #forgetMissing() {
+    this.#missing?.onFailure("");
+    this.#missing = undefined;
   }
 }
 
@@ -148,13 +181,4 @@ function showFailure(card, line) {
     find(card, `[data-call=${line}]`).replaceChildren(element("i", {}, `Could not ${line}`));
     throw error;
   };
-}
-
-/** @param {LogRecord} record */
-function fieldsOf({ parts, frame }) {
-  return parts.map(({ field, start, end }) => {
-    const digits = hex(frame.subarray(start, Math.min(end, start + FIELD_BYTES_MAX))).replace(/..(?!$)/g, "$& ");
-    const shown = element("span", {}, end - start > FIELD_BYTES_MAX ? `${digits} …` : digits);
-    return element("div", { "data-field": field }, element("dt", {}, field), element("dd", {}, shown));
-  });
 }

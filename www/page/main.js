@@ -64,7 +64,7 @@ async function open(view) {
     opened.show = loaded.open(main, opened.left.signal);
     opened.show(currentAddress());
   } catch (error) {
-    const message = `“${view.title}” could not be loaded: ${reason(error)}; reload the page`;
+    const message = `“${view.title}” could not be loaded. ${reason(error)} Reload the page.`;
     if (shown === opened) main.replaceChildren(element("p", { class: "problem", role: "alert" }, message));
   }
 }
@@ -80,6 +80,11 @@ function loadStyle(href) {
   return loaded;
 }
 
+// Go to the footer without changing the address, which selects the view.
+document.querySelector('a[href="#manual"]')?.addEventListener("click", (event) => {
+  event.preventDefault();
+  find(document, "#manual").focus();
+});
 addEventListener("hashchange", route);
 route();
 if (HAS_SERVER) void new Login(main, route).enter();

@@ -1,6 +1,6 @@
-// Shows one log's offsets, and a list of records that follows the log.
+// The lower part of a host's card: the log's offsets, and a list of records that follows the log.
 
-import { control, copyOf, describeIn, element, find, pause } from "./dom.js";
+import { control, describeIn, element, find, pause, setText } from "./dom.js";
 import { RecordList } from "./records.js";
 import { count, counted, duration, reason, size } from "./text.js";
 
@@ -9,7 +9,6 @@ import { count, counted, duration, reason, size } from "./text.js";
  *
  * @typedef {object} Subject
  * @property {string} title
- * @property {string} about
  * @property {(from: bigint, bytesMax: number, options?: { waits?: boolean }) => Promise<LogRecord[]>} readBatch
  * @property {() => Promise<Offsets>} offsets
  * @property {() => string | undefined} [whereOpen]
@@ -33,6 +32,7 @@ const DRAWN_MS = 100;
 export class Panel {
   #subject;
   #section;
+  #state;
   /** @type {RecordList<LogRecord>} */
   #list;
   /** Settles when the latest action is done. Actions run one after the other, so that their results appear in order. */
@@ -43,20 +43,15 @@ export class Panel {
   #following = 0;
 
   /**
-   * @param {HTMLElement} parent
+   * @param {HTMLElement} card
    * @param {Subject} subject
    */
-  constructor(parent, subject) {
+  constructor(card, subject) {
     this.#subject = subject;
-    this.#section = copyOf("log");
-    const heading = find(this.#section, "h2");
-    heading.textContent = subject.title;
-    heading.id = subject.title.toLowerCase().replaceAll(" ", "-");
-    this.#section.setAttribute("aria-labelledby", heading.id);
-    find(this.#section, ".about").textContent = subject.about;
+    this.#section = find(card, ".log");
+    this.#state = find(card, ".state");
     this.#list = new RecordList(find(this.#section, ".records"), `Records: ${subject.title}`, Number(SHOWN_AT_FIRST));
     this.#listen();
-    parent.append(this.#section);
   }
 
   /** Shows the latest records, and new ones as they are appended. */
@@ -66,8 +61,13 @@ export class Panel {
     void this.#follow(++this.#following);
   }
 
+  /** Stops following the log, and removes all that is shown of it. */
   stop() {
     this.#following++;
+    this.#list.clear();
+    for (const part of [".offsets", ".none"]) find(this.#section, part).replaceChildren();
+    this.#say("");
+    this.showState("opening");
   }
 
   /** Lists the records from `offset` on, unless the list has that record or is about to get it. @param {bigint} offset */
@@ -97,10 +97,9 @@ export class Panel {
 
   /** @param {"opening" | "open" | "failed"} state @param {string} [why] */
   showState(state, why) {
-    const shown = find(this.#section, ".state");
     const where = state === "open" ? this.#subject.whereOpen?.() : undefined;
-    shown.textContent = where ?? state;
-    shown.dataset["state"] = state;
+    this.#state.textContent = where ?? state;
+    this.#state.dataset["state"] = state;
     if (why) this.#say(why, true);
     // The log works again: remove the message.
     else if (this.#why && find(this.#section, ".status").textContent === this.#why) this.#say("");
@@ -132,7 +131,7 @@ export class Panel {
   async #listFrom(offset) {
     const records = await this.#subject.readBatch(offset, LISTED_BYTES);
     const [record] = records;
-    if (!record) throw new RangeError(`There is no record ${offset} yet; the log ends before it`);
+    if (!record) throw new RangeError(`The log had no record ${offset}`);
     // Stop following the log, so that new records do not displace the requested ones.
     this.#input("follow").checked = false;
     this.#list.show(records);
@@ -174,6 +173,7 @@ export class Panel {
     while (following === this.#following) {
       try {
         const offsets = await this.#showOffsets();
+        if (following !== this.#following) return;
         const { lowestOffset, nextOffset } = offsets;
         this.#subject.onChange?.(offsets);
         let isAnew = false;
@@ -209,8 +209,12 @@ export class Panel {
   }
 
   async #showOffsets() {
+    const following = this.#following;
     const offsets = await this.#subject.offsets();
+    if (following !== this.#following) return offsets;
     const { lowestOffset, nextOffset, durableOffset } = offsets;
+    const hint = this.#input("follow").checked ? "" : "Follow the end to list the latest records.";
+    setText(find(this.#section, ".none"), nextOffset === lowestOffset ? "No records." : hint);
     describeIn(find(this.#section, ".offsets"), [
       ["lowest", `${lowestOffset}`],
       ["next", `${nextOffset}`],

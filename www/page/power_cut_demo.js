@@ -25,6 +25,7 @@ export class PowerCutDemo {
     button.addEventListener("click", async () => {
       button.disabled = true;
       this.#say("Appending …");
+      find(section, ".report").replaceChildren();
       try {
         await withTrialLog((log, kill) => this.#pull(log, kill));
       } catch (error) {

@@ -46,7 +46,7 @@ export async function request(path, options = {}) {
   if (!response) return request(path, options);
   if (response.ok) return response;
   // An answer that comes from a proxy may be something other than JSON.
-  const { error = "the server gives no reason" } = (await response.json().catch(() => undefined)) ?? {};
+  const { error = `the request failed with the HTTP status ${response.status}` } = (await response.json().catch(() => undefined)) ?? {};
   const isCurrent = token === session.token && !options.signal?.aborted;
   if (response.status === 401 && isCurrent) session.onRefused(token === undefined ? "" : error);
   throw new ServerError(response.status, error, response.headers);

@@ -1,115 +1,148 @@
-// Ships the log to the server as it grows, and downloads it as a file.
+// Ships the log to a stream on the server as it grows, and downloads it as a file.
 
-import { describeIn, find } from "./dom.js";
+import { hrefOf } from "./address.js";
+import { TTL_SECONDS, newStreamName } from "./demo_streams.js";
+import { describeIn, element, find } from "./dom.js";
+import { SERVER_URL, pathOf, request } from "./server.js";
 import { session } from "./session.js";
-import { counted, duration, reason, size } from "./text.js";
+import { Status } from "./status.js";
+import { Stored } from "./stored.js";
+import { count, counted, duration, nameText, reason, size } from "./text.js";
 
 /** @typedef {import("./browser.js").BrowserLog} BrowserLog */
 /** @typedef {import("../src/ship.js").Progress} Progress */
 
+/**
+ * One run of shipping. `caughtUpMs` is the time until the server first had all records.
+ *
+ * @typedef {{ stopped: AbortController, beganMs: number, caughtUpMs?: number, progress?: Progress }} Run
+ */
+
+/**
+ * The stream to which all tabs ship, and the name of the token that created it. With another token, the server would
+ * store each record again.
+ *
+ * @type {Stored<{ stream: string, holder: string }>}
+ */
+const stored = new Stored("localStorage", "shipping");
+
+/** Replaces the package's messages, whose advice is for programmers. @type {Record<string, string>} */
+const FAILURES = {
+  Refused: "Shipping stopped, because the server refused the records. If the stream was deleted or ended, ship again to begin a new one.",
+  Gap: "Shipping stopped, because the server lost records that this log no longer has. Ship again to send the rest.",
+};
+
 export class Shipping {
-  #section;
   #log;
   #button;
-  #progress;
-  /** Set while the log is being shipped. @type {AbortController | undefined} */
-  #shipping;
-  #began = 0;
-  /** Time from the start of shipping until the server first caught up. @type {number | undefined} */
-  #caughtUpMs;
+  #bar;
+  #status;
+  #report;
+  /** Set while the log is being shipped. @type {Run | undefined} */
+  #run;
+  /** The stream of the latest run. */
+  #stream = "";
 
   /**
    * @param {HTMLElement} section
    * @param {BrowserLog} log
-   * @param {string} url the server's URL
    */
-  constructor(section, log, url) {
-    this.#section = section;
+  constructor(section, log) {
     this.#log = log;
     this.#button = find(section, "[name=ship]");
-    this.#progress = /** @type {HTMLProgressElement} */ (find(section, "progress"));
-    this.#button.addEventListener("click", () => {
-      if (this.#shipping) this.#shipping.abort();
-      else void this.#ship(url);
-    });
-    find(section, "[name=download]").addEventListener("click", () => this.#download());
+    this.#bar = /** @type {HTMLProgressElement} */ (find(section, "progress"));
+    this.#status = new Status(find(section, ".ship .status"));
+    this.#report = find(section, ".report");
+    this.#button.addEventListener("click", () => (this.#run ? this.stop() : this.#ship()));
+    const downloaded = new Status(find(section, ".download .status"));
+    find(section, "[name=download]").addEventListener("click", () => downloaded.tell(() => this.#download()));
   }
 
   stop() {
-    this.#shipping?.abort();
+    this.#run?.stopped.abort();
   }
 
-  /** @param {string} url */
-  async #ship(url) {
-    const shipping = new AbortController();
+  /** Makes the next run use a new stream, because the log is a new one. */
+  forget() {
+    stored.set(undefined);
+    this.#stream = "";
+    this.#describe();
+  }
+
+  /** Compares the latest progress with the log as it is now. Call it whenever either changes. */
+  async update() {
+    const offsets = await this.#log.offsets().catch(() => undefined);
+    const run = this.#run;
+    if (!offsets || !run?.progress) return;
+    const { shippedOffset, error } = run.progress;
+    const all = Number(offsets.nextOffset - offsets.lowestOffset);
+    const shipped = Math.min(Math.max(Number(shippedOffset - offsets.lowestOffset), 0), all);
+    if (shipped === all && !error) run.caughtUpMs ??= performance.now() - run.beganMs;
+    this.#bar.value = all > 0 ? shipped / all : 1;
+    this.#describe(["Waiting", counted(all - shipped, "record")], ["Caught up after", run.caughtUpMs === undefined ? "…" : duration(run.caughtUpMs)]);
+    if (error) this.#status.say(`${reason(error)} Trying again.`, true);
+    else if (all === 0) this.#status.say("The log has no records. The server gets new ones as they are appended.");
+    else if (shipped === all) this.#status.say(`The server has all ${counted(all, "record")}, and gets new ones as they are appended.`);
+    else this.#status.say(`The server has ${count(shipped)} of ${counted(all, "record")}.`);
+  }
+
+  async #ship() {
+    /** @type {Run} */
+    const run = (this.#run = { stopped: new AbortController(), beganMs: performance.now() });
+    const { signal } = run.stopped;
     const starts = this.#button.textContent;
-    this.#shipping = shipping;
     this.#button.textContent = "Stop shipping";
-    this.#progress.hidden = false;
-    this.#progress.removeAttribute("value");
-    this.#began = performance.now();
-    this.#caughtUpMs = undefined;
-    /** @type {bigint | undefined} */
-    let first;
+    this.#bar.hidden = false;
+    this.#bar.removeAttribute("value");
+    this.#status.say("");
     const onProgress = (/** @type {Progress} */ progress) => {
-      if (shipping.signal.aborted) return;
-      first ??= progress.shippedOffset;
-      void this.#tell(progress, first);
+      run.progress = progress;
+      void this.update();
     };
     try {
-      await this.#log.syncTo(url, { signal: shipping.signal, headers: () => session.headers, onProgress });
-      this.#say("Stopped. The server keeps what it has, and shipping can continue from there.");
+      this.#stream = await openStream(signal);
+      await this.#log.syncTo(SERVER_URL + pathOf("stream", this.#stream), { signal, headers: () => session.headers, onProgress });
     } catch (error) {
-      this.#say(reason(error), true);
+      if (!signal.aborted) this.#status.say(FAILURES[/** @type {{ kind?: string }} */ (error).kind ?? ""] ?? reason(error), true);
     }
-    this.#shipping = undefined;
-    this.#progress.hidden = true;
+    if (signal.aborted) this.#status.say("Stopped.");
+    this.#run = undefined;
+    this.#describe();
+    this.#bar.hidden = true;
     this.#button.textContent = starts;
   }
 
-  /**
-   * @param {Progress} progress
-   * @param {bigint} first the offset at which this run of shipping started
-   */
-  async #tell({ shippedOffset, error }, first) {
-    // Get the current offsets, because records may have been appended since the progress report.
-    const { lowestOffset, nextOffset } = await this.#log.offsets();
-    const all = nextOffset - lowestOffset;
-    if (shippedOffset >= nextOffset) this.#caughtUpMs ??= performance.now() - this.#began;
-    this.#progress.value = all > 0n ? Number(shippedOffset - lowestOffset) / Number(all) : 1;
-    describeIn(find(this.#section, ".report"), [
-      ["Shipped now", counted(shippedOffset - first, "record")],
-      ["Shipped before", counted(first - lowestOffset, "record")],
-      ["Caught up after", this.#caughtUpMs === undefined ? "…" : duration(this.#caughtUpMs)],
-    ]);
-    if (error) this.#say(`${reason(error)}. Trying again.`, true);
-    else if (shippedOffset >= nextOffset) this.#say(`The server has all ${counted(all, "record")}, and gets new ones as they are appended.`);
-    else this.#say(`The server has all records below offset ${shippedOffset}.`);
+  /** @param {[string, string][]} facts */
+  #describe(...facts) {
+    const link = element("a", { href: hrefOf("streams", this.#stream) }, nameText(this.#stream));
+    describeIn(this.#report, this.#stream ? [["Stream", link], ...facts] : []);
   }
 
   async #download() {
-    try {
-      const archive = await this.#log.export();
-      const link = document.createElement("a");
-      const url = URL.createObjectURL(archive);
-      link.href = url;
-      link.download = `${this.#log.name}.tar`;
-      link.click();
-      // Revoke the URL after a delay, to give the download time to start.
-      setTimeout(() => URL.revokeObjectURL(url), 60_000);
-      this.#say(`${this.#log.name}.tar, ${size(archive.size)}. Unpack it into a directory and open that with \`proglog serve --dir\`.`);
-    } catch (error) {
-      this.#say(reason(error), true);
-    }
+    const archive = await this.#log.export();
+    const link = document.createElement("a");
+    const url = URL.createObjectURL(archive);
+    link.href = url;
+    link.download = `${this.#log.name}.tar`;
+    link.click();
+    // Revoke the URL after a delay, to give the download time to start.
+    setTimeout(() => URL.revokeObjectURL(url), 60_000);
+    return `Exported ${link.download}, ${size(archive.size)}.`;
   }
+}
 
-  /**
-   * @param {string} message
-   * @param {boolean} [isFailure]
-   */
-  #say(message, isFailure = false) {
-    const status = find(this.#section, ".status");
-    status.classList.toggle("failed", isFailure);
-    status.textContent = message;
+/** Returns the stream of earlier runs if it still takes records, or else creates one. @param {AbortSignal} signal */
+async function openStream(signal) {
+  const [earlier, holder] = [stored.get(), session.grant?.name ?? ""];
+  if (earlier?.holder === holder) {
+    const response = await request(pathOf("stream", earlier.stream), { method: "HEAD", signal }).catch((error) => {
+      if (![403, 404, 410].includes(error.status)) throw error;
+    });
+    if (response && !response.headers.has("stream-closed")) return earlier.stream;
   }
+  const stream = newStreamName("demo/shipped-");
+  const headers = { "content-type": "application/octet-stream", "stream-ttl": `${TTL_SECONDS}` };
+  await request(pathOf("stream", stream), { method: "PUT", headers, signal });
+  stored.set({ stream, holder });
+  return stream;
 }

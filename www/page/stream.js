@@ -15,7 +15,7 @@ import { count, expiry, nameText, offsetOf, reason, size, span, timeOf } from ".
 /** @typedef {import("./follow.js").Bounds} Bounds */
 /** @typedef {{ reader: string, offset: bigint, told_ms: number, lag: number }} Reader */
 
-/** Polling interval for the stream's size and readers. */
+/** Polling interval for the stream's settings, size and readers. */
 const DESCRIBED_MS = 2000;
 /** The maximum number of readers shown. Those with the greatest lag are chosen. */
 const READERS_MAX = 50;
@@ -107,19 +107,17 @@ export class Stream {
     setText(find(this.root, ".problem"), isGone ? "There is no such stream. It may have been deleted, or have expired." : reason(error));
   }
 
-  /** Fetches the settings and summary once, and polls the size and readers. Stops any earlier polling loop. */
+  /** Fetches the summary once, and polls the settings, size and readers. Stops any earlier polling loop. */
   async #describe() {
     this.#described?.abort();
     const { signal } = (this.#described = new AbortController());
-    /** @type {Headers | undefined} */
-    let settings;
     /** @type {{ summary: { offset: bigint, bytes: number } | null } | undefined} */
     let removals;
     while (this.#bounds && !signal.aborted) {
       try {
         /** @type {{ segments: { store_bytes: number }[], readers: Reader[], readers_error?: string }} */
         const { segments, readers, readers_error } = await requestJson(pathOf("info", this.name), { signal });
-        settings ??= (await request(pathOf("stream", this.name), { method: "HEAD", signal })).headers;
+        const settings = (await request(pathOf("stream", this.name), { method: "HEAD", signal })).headers;
         removals ??= await requestJson(pathOf("removals", this.name), { signal });
         if (signal.aborted) return;
         this.#settings = settings;

@@ -65,7 +65,9 @@ export function askToClose(name, signal, onDone) {
  * @param {OnDone} onDone
  */
 export function askToDelete(name, signal, onDone) {
-  ask(confirmation("Delete stream", nameText(name), "All its records are removed. Its forks keep theirs."), signal, async () => {
+  const consequence = "Its records can no longer be read, except in its forks. If the server keeps removed streams, "
+    + "“proglog undelete” can restore it for a limited time.";
+  ask(confirmation("Delete stream", nameText(name), consequence), signal, async () => {
     await request(pathOf("stream", name), { method: "DELETE" });
     return () => onDone(`Deleted ${nameText(name)}.`, "");
   });

@@ -158,9 +158,11 @@ export function timeOf(ms) {
   return date.toISOString().replace("T", " ").replace("Z", " UTC");
 }
 
-/** @param {unknown} error */
+/** Returns an error's message as a sentence, without its kind or HTTP status. @param {unknown} error */
 export function reason(error) {
-  const { message, kind, status } = /** @type {{ message?: string, kind?: string, status?: number }} */ (error ?? {});
-  const of = kind ?? (status || "");
-  return `${of ? `${of}: ` : ""}${message ?? error}`;
+  const { message = `${error}` } = /** @type {{ message?: string }} */ (error ?? {});
+  // The package quotes a server's response. Keep only the explanation in it.
+  const plain = message.replace(/^the server answers with \d+: (?:\{"error":"((?:[^"\\]|\\.)*)".*\}|(?=[a-z]))/, (_, quoted = "") => quoted.replace(/\\(["\\])/g, "$1"));
+  // Capitalize only an ordinary word, and not a name such as `stream-ttl`.
+  return plain.trim().replace(/^[a-z](?=[a-z]*[ ,])/, (letter) => letter.toUpperCase()).replace(/[^.!?]$/, "$&.");
 }

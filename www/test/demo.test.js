@@ -39,8 +39,8 @@ test("from a file server below /demo/, the page appends, rolls segments, removes
   await page.reload();
   await becomes(segments, ["4 5 6 7", "8"]);
   await read(3);
-  await said(region(BROWSER), "OffsetOutOfRange");
-  await said(region("This browser’s log"), "The segment with offset 3 was removed.");
+  await said(page.locator("form[name=read]"), /^Record 3 was removed\.$/);
+  await becomes(() => page.locator(".picture .marked").count(), 0);
   await read(6);
   await region(BROWSER).getByText('read(6) → "<b>6"').waitFor();
   await becomes(() => page.locator(".slots .marked, .record.marked g text").allTextContents(), ["6", "entry 2", "byte 64", "offset 6", "<b>6"]);
@@ -52,6 +52,18 @@ test("from a file server below /demo/, the page appends, rolls segments, removes
   responses.delete("200 GET /demo/icon.svg");
   assert.deepEqual(responses, new Set(["", "style.css", "page/main.js", "src/worker.js", "dist/proglog_bg.wasm"].map((path) => `200 GET /demo/${path}`)));
   assert.deepEqual(complaints, []);
+});
+
+test("the demo links to the manual that is published with it, or else says where the manual is", async () => {
+  await writeDemo(join(site, "published"), "../docs/index.html");
+  await startProfile();
+  await newTab("", url);
+  await page.getByRole("link", { name: "Manual" }).click();
+  await page.locator("footer:focus").getByText("docs/README.md").waitFor();
+  await newTab("", `${originOf(files)}/published/`);
+  await button("Append").click();
+  assert.equal(await page.getByRole("link", { name: "Manual" }).getAttribute("href"), "../docs/index.html");
+  assert.deepEqual([await page.locator("footer").count(), complaints], [0, []]);
 });
 
 test("without a server, the trials leave the demo log alone, and the log can be deleted", async () => {
@@ -67,7 +79,7 @@ test("without a server, the trials leave the demo log alone, and the log can be 
   await button("Append").click();
   await region(BROWSER).getByText('append("hello world") → offset 1').waitFor();
   await button("Delete this browser’s log").dblclick();
-  await said(region("Copy the log"), "Deleted.");
+  await said(region("Browser storage"), "Deleted.");
   await becomes(segments, [""]);
   assert.deepEqual(complaints, []);
 });
@@ -130,15 +142,15 @@ test("beside a server, the picture follows five appends, and a removal never rea
   await page.getByLabel("server", { exact: true }).check();
   await page.locator('.slots [data-offset="1"]').click();
   await region(BROWSER).getByText('read(1) → "hello world"').waitFor();
-  assert.match(await region(BROWSER).locator("[data-field=offset] dd").innerText(), /^\w\w 01/);
+  await becomes(() => page.locator(".of-store .digits [data-field=offset]").allTextContents(), ["10", "01"]);
   await button(REMOVE).dblclick();
   await becomes(segments, [""]);
   await said(region(BROWSER), "Record 1 was removed");
-  assert.doesNotMatch(await region(BROWSER).innerText(), /read\(1\)|68 65 6c/);
+  assert.doesNotMatch(await region(BROWSER).innerText(), /read\(1\)|hello world\s+\d/);
   await said(region("Native code on the server"), "Record 4 is a frame");
   // The page goes on following the server's log.
   await fetch(server.url, { method: "POST", body: JSON.stringify({ record: btoa("from elsewhere") }) });
-  await becomes(() => region("The server").locator(".offsets dd").allInnerTexts(), ["0", "6", "6"]);
+  await becomes(() => region("Native code on the server").locator(".offsets dd").allInnerTexts(), ["0", "6", "6"]);
   assert.deepEqual(requests.filter((it) => !/^GET \/(healthz|records|.*\.(js|wasm|svg))$/.test(it)), []);
   await read(0);
   await page.getByText('GET /?offset=0 → "hello world"').waitFor();

@@ -158,6 +158,11 @@ export function region(name) {
   return page.getByRole("region", { name, exact: true });
 }
 
+/** Returns a host's card. @param {"browser" | "server"} name */
+export function card(name, tab = page) {
+  return tab.locator(`[data-host=${name}]`);
+}
+
 /**
  * Waits until the status of a section has this text.
  *

@@ -1,4 +1,4 @@
-// Tests the page's view "The log" below its two hosts, and the page's files.
+// Tests the page's view "The log" in detail, and the page's files.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -6,7 +6,7 @@ import { mkdirSync, readFileSync, readdirSync } from "node:fs";
 import { join } from "node:path";
 import { beforeEach, test } from "node:test";
 
-import { becomes, button, checkLooks, complaints, context, directory, focused, newTab, page, region, said, scratch, server, startServer, tabTo } from "./page.js";
+import { becomes, button, card, checkLooks, complaints, context, directory, focused, newTab, page, region, said, scratch, server, startServer, tabTo } from "./page.js";
 import { PROGRAM, nativeStore } from "./program.js";
 
 /** @typedef {import("playwright-core").Locator} Locator */
@@ -28,18 +28,18 @@ async function opened(page) {
 
 test("the first visit has no empty table, and a later one shows the last record's bytes", async () => {
   assert.equal(await page.getByRole("table").count(), 0);
-  await append(region("This browser"), "kept");
-  await appended(region("This browser"), 0);
+  await append(card("browser"), "kept");
+  await appended(card("browser"), 0);
   await page.reload();
   await opened(page);
   await shows("This browser, record 0:");
-  await becomes(() => offsets(region("This browser")), ["0", "1", "1"]);
-  assert.deepEqual(await offsets(region("The server")), ["0", "0", "0"]);
+  await becomes(() => offsets(card("browser")), ["0", "1", "1"]);
+  assert.deepEqual(await offsets(card("server")), ["0", "0", "0"]);
   assert.deepEqual(complaints, []);
 });
 
 test("records go into the browser's files and come back, frames, index and all", async () => {
-  const log = region("This browser");
+  const log = card("browser");
   const entered = [
     { value: "hello world", key: "" },
     { value: "Grüße, 世界 🦀\tzweite Spalte", key: "Schlüssel" },
@@ -74,7 +74,7 @@ test("records go into the browser's files and come back, frames, index and all",
   assert.equal(at, store.length);
 
   await read(log, "1");
-  await said(await hostOf(log), "Record 1 ");
+  await said(log, "Record 1 ");
   await shows("This browser, record 1:");
   assert.equal(await page.getByRole("row", { name: /^key/ }).getByRole("cell").last().innerText(), "10 bytes: Schlüssel");
   await read(log, "4");
@@ -87,53 +87,53 @@ test("records go into the browser's files and come back, frames, index and all",
 });
 
 test("what cannot be done is said in words", async () => {
-  const log = region("This browser");
+  const log = card("browser");
   await append(log, "only");
   await appended(log, 0);
   for (const [offset, message] of /** @type {const} */ ([
     ["7", /no record 7 yet/],
     ["1", /no record 1 yet/],
-    ["18446744073709551615", /^InvalidArgument: /],
-    ["18446744073709551616", /from 0 to 18446744073709551615$/],
+    ["18446744073709551615", /^There is no record 18446744073709551615 yet\.$/],
+    ["18446744073709551616", /from 0 to 18446744073709551615\.$/],
     ["-1", /whole number/],
     ["x", /whole number/],
   ])) {
     await read(log, offset);
-    await said(page.locator(".front"), message);
+    await said(page.locator("form[name=read]"), message);
   }
   await page.getByLabel("hex").check();
   for (const [value, message] of /** @type {const} */ ([["f", /two hex digits/], ["0g", /“g” is not a hex digit/]])) {
     await page.getByLabel("Value to append").fill(value);
     await button("Append").click();
-    await said(page.locator(".front"), message);
+    await said(page.locator("form[name=append]"), message);
   }
   assert.deepEqual(complaints, []);
 });
 
 test("tabs share the log: what one appends the other shows, and goes on when that is closed", async () => {
-  const log = region("This browser");
+  const log = card("browser");
   await append(log, "of the first tab");
   await appended(log, 0);
   const first = page;
   await open();
   await log.getByText("files open in this tab").waitFor();
-  await region("This browser").getByRole("cell", { name: "of the first tab" }).waitFor();
-  await region("This browser").getByText("files open in another tab").waitFor();
-  await append(region("This browser"), "of the second tab");
-  await appended(region("This browser"), 1);
-  await first.getByRole("region", { name: "This browser" }).getByRole("cell", { name: "of the second tab" }).waitFor();
+  await card("browser").getByRole("cell", { name: "of the first tab" }).waitFor();
+  await card("browser").getByText("files open in another tab").waitFor();
+  await append(card("browser"), "of the second tab");
+  await appended(card("browser"), 1);
+  await card("browser", first).getByRole("cell", { name: "of the second tab" }).waitFor();
   await page.getByRole("button", { name: "Pull the plug" }).click();
   await said(region("Pull the plug"), "Every acknowledged record is in the log exactly once.");
   await plugEnabled();
   await first.close();
-  await region("This browser").getByText("files open in this tab").waitFor();
-  await append(region("This browser"), "after it");
-  await appended(region("This browser"), 2);
+  await card("browser").getByText("files open in this tab").waitFor();
+  await append(card("browser"), "after it");
+  await appended(card("browser"), 2);
   assert.deepEqual(complaints, []);
 });
 
 test("records go to the server and come back, and what others append comes by itself", async () => {
-  const log = region("The server");
+  const log = card("server");
   const values = ["Grüße, 世界 🦀", Uint8Array.of(0xff, 0x00, 0x80), ""];
   for (const [offset, value] of values.entries()) {
     await append(log, value, `key ${offset}`);
@@ -161,26 +161,28 @@ test("records go to the server and come back, and what others append comes by it
   assert.deepEqual(complaints, []);
 
   await read(log, "99");
-  await said(await hostOf(log), /^404: offset 99 /);
+  await said(log, /^There is no record 99 yet\.$/);
   // Chromium reports the status 404 in the console.
   assert.deepEqual(complaints.length, 1);
   assert.match(complaints[0] ?? "", /404/);
 });
 
 test("a server that does not answer is told of until it does", async () => {
-  const log = region("The server");
+  const log = card("server");
   await log.locator(".state[data-state=open]").waitFor();
   await context.setOffline(true);
   // The page's long poll is still open. Append a record to complete it, so that the next request fails.
   await fetch(server.url, { method: "POST", body: JSON.stringify({ record: btoa("meanwhile") }) });
-  await said(log, "the server does not answer");
+  await said(log, /^The server does not answer\.$/);
+  await button("Append to both").click();
+  await said(page.locator("form[name=append]"), /^On the server: The server does not answer\.$/);
   await context.setOffline(false);
   await log.getByRole("cell", { name: "meanwhile" }).waitFor();
-  await log.getByRole("status").filter({ hasText: "the server does not answer" }).waitFor({ state: "detached" });
+  await log.locator(".log").getByRole("status").filter({ hasText: "the server does not answer" }).waitFor({ state: "detached" });
 });
 
 test("the keyboard alone appends, reads, chooses, measures, pulls the plug, ships and downloads", async () => {
-  const log = region("This browser");
+  const log = card("browser");
   await press("More options", "Enter");
   await press("both", "ArrowRight");
   await press("Value to append", "Control+A");
@@ -196,7 +198,7 @@ test("the keyboard alone appends, reads, chooses, measures, pulls the plug, ship
   await press("Offset to read", "Control+A");
   await page.keyboard.type("40");
   await page.keyboard.press("Enter");
-  await said(await hostOf(log), "Record 40 ");
+  await said(log, "Record 40 ");
   await shows("This browser, record 40:");
   await press("Scan all", "Space");
   await said(log, /^Scanned 102 records, .* a second\.$/);
@@ -237,7 +239,7 @@ test("the keyboard alone appends, reads, chooses, measures, pulls the plug, ship
 
   await press("Ship to the server", "Enter");
   await said(region("Copy the log"), /^The server has all [\d,]+ records, and/);
-  const { next_offset: shipped } = await (await fetch(`${server.url}healthz`)).json();
+  const shipped = (await shippedValues()).length;
   assert.equal(shipped, 102);
   await becomes(() => offsets(log), ["0", `${shipped}`, `${shipped}`]);
   await said(region("Copy the log"), `The server has all ${shipped.toLocaleString("en")} records, and`);
@@ -251,7 +253,7 @@ test("the keyboard alone appends, reads, chooses, measures, pulls the plug, ship
 
 test("a worker that is ended in the middle of appends loses nothing that was acknowledged", async () => {
   const plug = region("Pull the plug");
-  const log = region("This browser");
+  const log = card("browser");
   await append(log, "before", "k");
   await appended(log, 0);
   for (let round = 0; round < 3; round++) {
@@ -266,14 +268,14 @@ test("a worker that is ended in the middle of appends loses nothing that was ack
     await plugEnabled();
   }
   await read(log, "0");
-  await said(await hostOf(log), "Record 0 ");
+  await said(log, "Record 0 ");
   await append(log, "after", "k");
   await appended(log, 1);
   assert.deepEqual(complaints, []);
 });
 
 test("what is shipped is on the server once, and what is downloaded the server opens", async () => {
-  const log = region("This browser");
+  const log = card("browser");
   await append(log, "first", "k");
   await appendHundred(log);
   await appended(log, 100);
@@ -286,15 +288,14 @@ test("what is shipped is on the server once, and what is downloaded the server o
   await said(ship, "Stopped.");
   await ship.getByRole("button", { name: "Ship to the server" }).click();
   await said(ship, "The server has all 102 records");
-  assert.deepEqual(await ship.locator(".report dd").first().innerText(), "0 records");
-  const health = await (await fetch(`${server.url}healthz`)).json();
-  assert.equal(health.next_offset, 102);
-  await region("The server").getByRole("cell", { name: "last" }).waitFor();
+  assert.deepEqual(await shippedValues(), [...Array(101).fill("first"), "last"]);
 
   const [download] = await Promise.all([
     page.waitForEvent("download"),
     ship.getByRole("button", { name: "Download the directory" }).click(),
   ]);
+  await said(ship, "Exported page.tar");
+  await said(ship, "The server has all 102 records");
   const archive = join(scratch.path, "page.tar");
   await download.saveAs(archive);
   const directory = join(scratch.path, "downloaded");
@@ -305,7 +306,7 @@ test("what is shipped is on the server once, and what is downloaded the server o
   assert.equal(execFileSync(PROGRAM, ["read", directory, "101", "--raw"], { encoding: "utf8" }), "last");
 
   // After the log was deleted, its offsets begin at 0 again. The server must not take the new records for old ones.
-  const question = await ship.getByRole("button", { name: "Delete this browser’s log" }).evaluate((/** @type {HTMLElement} */ button) => {
+  const question = await button("Delete this browser’s log").evaluate((/** @type {HTMLElement} */ button) => {
     // Click twice in one task, because the second click must come within 5 s.
     button.click();
     const question = button.textContent;
@@ -313,18 +314,75 @@ test("what is shipped is on the server once, and what is downloaded the server o
     return question;
   });
   assert.match(question ?? "", /^Press again/);
-  await said(ship, "Deleted. The log is empty");
+  await said(region("Browser storage"), "Deleted.");
   await append(log, "anew", "");
   await appended(log, 0);
   await ship.getByRole("button", { name: "Ship to the server" }).click();
   await said(ship, "The server has all 1 record,");
-  const record = await (await fetch(`${server.url}?offset=102`)).json();
-  assert.equal(atob(record.record.value), "anew");
+  assert.deepEqual(await shippedValues(), ["anew"]);
   assert.deepEqual(complaints, []);
 });
 
+test("shipping has a stream of its own, and its figures follow removals, reloads and the stream's deletion", async () => {
+  const ship = region("Copy the log");
+  const appendToBoth = async (/** @type {number} */ n) => {
+    await page.getByLabel("Value to append").fill(n === 5 ? "" : `${n}`);
+    await button("Append to both").click();
+    await Promise.all([appended(card("browser"), n), appended(card("server"), n)]);
+  };
+  await button("Ship to the server").click();
+  await said(ship, "The log has no records.");
+  for (let n = 0; n < 6; n++) await appendToBoth(n);
+  await said(ship, "The server has all 6 records");
+  await button("Remove the oldest segment").click();
+  await said(ship, "The server has all 2 records");
+  assert.equal(await ship.locator(".report dd").nth(1).innerText(), "0 records");
+
+  await page.reload();
+  await appendToBoth(6);
+  await button("Ship to the server").click();
+  await said(ship, "The server has all 3 records");
+  assert.deepEqual(await shippedValues(), ["0", "1", "2", "3", "4", "", "6"]);
+  assert.equal((await (await fetch(`${server.url}healthz`)).json()).next_offset, 7);
+
+  await button("Stop shipping").click();
+  await said(ship, "Stopped.");
+  assert.deepEqual(await ship.locator(".report dt").allInnerTexts(), ["Stream"]);
+  await button("Ship to the server").click();
+  await said(ship, "The server has all 3 records");
+  await fetch(`${server.url}v1/stream/${await ship.getByRole("link").innerText()}`, { method: "DELETE" });
+  await appendToBoth(7);
+  await said(ship, "Shipping stopped, because the server refused the records.");
+  await button("Ship to the server").click();
+  await said(ship, "The server has all 4 records");
+  assert.deepEqual(await shippedValues(), ["4", "", "6", "7"]);
+});
+
+test("what another tab or client does outdates no message", async () => {
+  const [first, form] = [page, page.locator("form[name=read] .status")];
+  const storage = region("Browser storage");
+  const used = () => storage.locator("dd").nth(1).innerText();
+  await button("Read from both").click();
+  await becomes(() => form.innerText(), "The log has no records. Append one first.");
+  await page.getByLabel("Offset to read").fill("0");
+  await button("Read from both").click();
+  await becomes(() => form.innerText(), "There is no record 0 yet.");
+  await fetch(server.url, { method: "POST", body: JSON.stringify({ record: btoa("from elsewhere") }) });
+  await becomes(() => form.innerText(), "In this browser: There is no record 0 yet.");
+  const usedBefore = await used();
+
+  await open();
+  await append(card("browser"), "x".repeat(200_000));
+  await becomes(() => form.innerText(), "");
+  await becomes(() => first.locator(".failed").count(), 0);
+  await becomes(async () => (await used()) === usedBefore, false);
+  await storage.getByRole("button", { name: "Delete this browser’s log" }).dblclick();
+  await said(storage, "The log was not deleted, because another tab had it open.");
+  await becomes(() => offsets(card("browser", first)), ["0", "1", "1"]);
+});
+
 test("a record that is chosen while the log is deleted, or that was removed, is not shown, and nothing fails", async () => {
-  const log = region("This browser");
+  const log = card("browser");
   for (let n = 1; n <= 3; n++) {
     await appendHundred(log);
     await appended(log, n * 100 - 1);
@@ -353,7 +411,7 @@ test("a record that is chosen while the log is deleted, or that was removed, is 
     find(".segments button").click();
     find("tbody tr").click();
   });
-  await said(region("Copy the log"), "Deleted. The log is empty");
+  await said(region("Browser storage"), "Deleted.");
   await becomes(() => offsets(log), ["0", "0", "0"]);
   await page.getByText("0 records in 1 segment").waitFor();
   assert.deepEqual(complaints, []);
@@ -382,7 +440,7 @@ test("what marks the latencies in the chart is whole and apart, wherever they ar
 });
 
 test("the picture is of the files: the record under the pointer is the one whose bytes are shown", async () => {
-  const log = region("This browser");
+  const log = card("browser");
   await page.getByLabel("Value to append").fill("x".repeat(400));
   for (let n = 1; n <= 3; n++) {
     await appendHundred(log);
@@ -418,15 +476,15 @@ test("the picture is of the files: the record under the pointer is the one whose
 });
 
 test("the view is for everyone: wide and narrow, light and dark", async () => {
-  const log = region("This browser");
+  const log = card("browser");
   await append(log, "Grüße", "order-7");
   await appended(log, 0);
   await appendHundred(log);
   await appended(log, 100);
-  await append(region("The server"), "hello", "order-8");
-  await appended(region("The server"), 0);
-  await read(region("The server"), "9");
-  await said(region("wasmtime on the server"), /404/);
+  await append(card("server"), "hello", "order-8");
+  await appended(card("server"), 0);
+  await read(card("server"), "9");
+  await said(region("wasmtime on the server"), "no record 9");
   await page.getByRole("button", { name: "Pull the plug" }).click();
   await said(region("Pull the plug"), "acknowledged");
   await plugEnabled();
@@ -475,28 +533,18 @@ test("`npm run dev` serves the files as they are, and passes the rest on", async
 
   await page.close();
   await open();
-  await append(region("The server"), "through the proxy", "k");
-  await appended(region("The server"), 0);
-  await append(region("This browser"), "beside it", "k");
-  await appended(region("This browser"), 0);
+  await append(card("server"), "through the proxy", "k");
+  await appended(card("server"), 0);
+  await append(card("browser"), "beside it", "k");
+  await appended(card("browser"), 0);
   await region("wasmtime on the server").waitFor();
   assert.deepEqual(complaints, []);
 });
 
-/** Returns the name of the host whose records a section lists. @param {Locator} log */
-async function nameOf(log) {
-  return (await log.getByRole("heading").innerText()) === "This browser" ? "browser" : "server";
-}
-
-/** Returns the card of a log's host. @param {Locator} log */
-async function hostOf(log) {
-  return page.locator(`[data-host=${await nameOf(log)}]`);
-}
-
 /** Makes the controls act on one log alone. @param {Locator} log */
 async function select(log) {
   if (await button("Append 100").isHidden()) await page.getByText("More options").click();
-  await page.getByLabel(await nameOf(log), { exact: true }).check();
+  await page.getByLabel(`${await log.getAttribute("data-host")}`, { exact: true }).check();
 }
 
 /**
@@ -528,9 +576,8 @@ async function appendHundred(log) {
  * @param {number} offset
  */
 async function appended(log, offset) {
-  const host = await hostOf(log);
-  await host.locator("[data-call=append]", { hasText: new RegExp(`offset ${offset}$`) }).waitFor();
-  await said(host, `Record ${offset} `);
+  await log.locator("[data-call=append]", { hasText: new RegExp(`offset ${offset}$`) }).waitFor();
+  await said(log, `Record ${offset} `);
 }
 
 /**
@@ -551,6 +598,13 @@ async function shows(about) {
 /** Waits until the button "Pull the plug" is enabled again. It takes the focus then. */
 async function plugEnabled() {
   await page.getByRole("button", { name: "Pull the plug" }).and(page.locator(":enabled")).waitFor();
+}
+
+/** Returns the values in the stream to which the page ships. */
+async function shippedValues() {
+  const stream = await region("Copy the log").getByRole("link").innerText();
+  const response = await fetch(`${server.url}v1/records/${stream}?from=0`, { headers: { accept: "application/x-ndjson" } });
+  return (await response.text()).trim().split("\n").map((line) => atob(JSON.parse(line).value ?? ""));
 }
 
 /** Returns the offsets of the records in the list. @param {Locator} log */

@@ -6,6 +6,7 @@ import { readFileSync } from "node:fs";
 import { createServer, request } from "node:http";
 import { join } from "node:path";
 
+import { reason } from "../page/text.js";
 import { test } from "./in_browser.js";
 import { CANCELS_LOGIN, NATIVE, becomes, button, checkLooks, complaints, complaintsBut, context, directory } from "./page.js";
 import { logIn, makeTokens, newTab, page, region, said, server, startServer } from "./page.js";
@@ -28,18 +29,21 @@ test("the first screen appends and reads in both hosts, and shows the bytes", as
 
   await page.getByLabel("Offset to read").fill("2");
   await button("Read from both").click();
-  await said(browser, "no record 2");
-  await said(wasmtime, "404: offset 2 ");
+  await said(browser, /^There is no record 2 yet\.$/);
+  await said(wasmtime, /^There is no record 2 yet\.$/);
   await bothShow('append("<b>é") → offset 1', "Could not read");
   await page.getByLabel("Offset to read").fill("0");
   await button("Read from both").click();
   await bothShow('append("<b>é") → offset 1', 'read(0) → "hello world"');
-  const fields = await wasmtime.locator("dd").allInnerTexts();
-  assert.equal(fields.join("").replaceAll(" ", ""), readFileSync(join(directory, "0.store")).toString("hex", 0, 37));
+  const bytes = () => page.locator(".of-store .digits").evaluateAll((rows) => rows.map((row) => row.textContent).join(""));
+  const stored = readFileSync(join(directory, "0.store")).toString("hex", 0, 37);
+  await region("On disk").getByText("This browser, record 0:").waitFor();
   // Only the timestamp and the checksum may differ.
-  assert.deepEqual((await browser.locator("dd").allInnerTexts()).slice(0, -2), fields.slice(0, -2));
+  assert.equal((await bytes()).slice(0, 42), stored.slice(0, 42));
+  await wasmtime.getByRole("button", { name: "0", exact: true }).click();
+  await becomes(bytes, stored);
   await checkLooks("front", async (width) => {
-    const last = width === 390 ? region("This browser’s log") : wasmtime;
+    const last = width === 390 ? region("This browser’s log") : wasmtime.locator(".records");
     assert.ok(await last.evaluate((it) => it.getBoundingClientRect().bottom + scrollY <= innerHeight), `the first screen at ${width} px`);
   });
 
@@ -50,6 +54,39 @@ test("the first screen appends and reads in both hosts, and shows the bytes", as
   await button("Append to both").click();
   await bothShow('append("<b>é") → offset 2', 'read(2) → "<b>é"');
   assert.deepEqual(complaintsBut(404), []);
+});
+
+test("on a phone, a failed read is reported on the screen, in the same words for both hosts", async () => {
+  await startServer(NATIVE, { viewport: { width: 375, height: 667 }, isMobile: true, hasTouch: true });
+  await newTab("");
+  await button("Append to both").tap();
+  await page.getByLabel("Offset to read").fill("900");
+  await button("Read from both").tap();
+  const message = page.locator("form[name=read]").getByRole("status");
+  await becomes(() => message.innerText(), "There is no record 900 yet.");
+  assert.ok(await message.evaluate((it) => it.getBoundingClientRect().top >= 0 && it.getBoundingClientRect().bottom <= innerHeight));
+  await button("Append to both").tap();
+  await becomes(() => message.innerText(), "");
+});
+
+test("an error becomes a sentence, without its kind, status or JSON", () => {
+  for (const [error, sentence] of [
+    [{ status: 409, message: "a stream of this name exists" }, "A stream of this name exists."],
+    [{ kind: "Unavailable", message: 'the server answers with 507: {"error":"no space for \\"a\\"","kind":"full"}; wait' }, 'No space for "a"; wait.'],
+    [{ message: "the server answers with 503: the stream is busy" }, "The stream is busy."],
+    [{ message: "stream-ttl is too large." }, "stream-ttl is too large."],
+  ]) assert.equal(reason(error), sentence);
+});
+
+test("the link to the manual needs no login, and does not leave the view", async () => {
+  await startServer(makeTokens().args, CANCELS_LOGIN);
+  await newTab("#/streams");
+  await region("Log in").waitFor();
+  await page.getByRole("link", { name: "Manual" }).click();
+  const manual = page.locator("footer:focus");
+  await manual.getByText("docs/README.md").waitFor();
+  assert.equal(new URL(page.url()).hash, "#/streams");
+  assert.equal((await fetch(server.url + (await manual.getByRole("link").getAttribute("href")))).status, 200);
 });
 
 test("each host names the export that ran, or else the request", async () => {
@@ -76,7 +113,7 @@ test("each host names the export that ran, or else the request", async () => {
 test("the text shows before any script has run, and nothing moves afterwards", async () => {
   await startServer(NATIVE);
   await newTab("icon.svg");
-  const boxes = () => page.locator("nav, .controls form button, .picture, .host").evaluateAll((all) => all.map((it) => JSON.stringify(it.getBoundingClientRect())));
+  const boxes = () => page.locator("nav, .controls form button, .picture, .calls, .records").evaluateAll((all) => all.map((it) => JSON.stringify(it.getBoundingClientRect())));
   for (const width of [390, 1280]) {
     await page.setViewportSize({ width, height: 900 });
     const scripts = new EventTarget();
@@ -150,7 +187,7 @@ test("a token without rights to the server's log leaves the browser's log workin
   await logIn(reader);
   await button("Append to both").click();
   await said(region(BROWSER), "Record 1 ");
-  await said(region(NATIVE_SERVER), "403");
+  await said(page.locator("form[name=append]"), /^On the server: [A-Z].*\.$/);
   assert.doesNotMatch(await region(NATIVE_SERVER).innerText(), /hello/);
   assert.deepEqual(complaintsBut(401, 403), []);
 });

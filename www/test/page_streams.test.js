@@ -1,12 +1,14 @@
 // Tests the page's view "Streams", and logging in.
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 
 import { CANCELS_LOGIN, DELETED, NATIVE, becomes, button, checkLooks, complaints, complaintsBut, context, directory, focused } from "./page.js";
 import { logIn, makeTokens, newTab, page, region, said, serve, server, startServer, tabTo } from "./page.js";
+import { PROGRAM } from "./program.js";
 
 test("a stream is created, appended to, followed, redacted, forked, closed and deleted", async () => {
   await startServer(NATIVE);
@@ -16,11 +18,14 @@ test("a stream is created, appended to, followed, redacted, forked, closed and d
   await dialog().getByLabel("Name").fill("shop/orders");
   await dialog().getByLabel("Retain bytes").fill("5000000");
   await dialog().getByLabel("Expire if idle").fill("7200");
+  await dialog().getByText("To change them later, use proglog configure").waitFor();
   await checkLooks("create");
   await button("Create").click();
   await said(region("Streams"), "Created shop/orders.");
   const orders = region("shop/orders");
   await becomes(async () => (await facts()).slice(3), ["open", "application/json", "5.0 MB", "if idle for 2 hours"]);
+  execFileSync(PROGRAM, ["configure", `${server.ownUrl}v1/stream/shop/orders`, "--ttl", "3h"]);
+  await becomes(async () => (await facts()).at(-1), "if idle for 3 hours");
 
   await orders.getByLabel("Message").fill('{"card": "visa"}');
   await orders.getByLabel("Key, optional").fill("order-7");
@@ -126,10 +131,10 @@ test("the shown records follow what others do to their stream, and refusals are 
 
   await page.getByLabel("Message").fill("{");
   await button("Append").click();
-  await said(region("a"), /^409: .*JSON/);
+  await said(region("a"), /^[A-Z].*JSON.*\.$/);
   await button("New stream").click();
   await dialog().getByLabel("text/plain").check();
-  for (const [name, message] of /** @type {const} */ ([["a", /^409: a stream of this name exists/], ["b/../a", /choose another name$/]])) {
+  for (const [name, message] of /** @type {const} */ ([["a", /^A stream of this name exists/], ["b/../a", /choose another name\.$/]])) {
     await dialog().getByLabel("Name").fill(name);
     await button("Create").click();
     await said(dialog(), message);
@@ -422,7 +427,7 @@ test("a pasted token opens what it allows until it ends", async () => {
   await becomes(names, ["shop/", "shop/sales"]);
   for (const name of ["New stream", "Fork", "End stream", "Delete stream", "Redact", "Append"]) assert.equal(await button(name).count(), 0, name);
   await page.getByRole("link", { name: "The log", exact: true }).click();
-  await said(region("The server"), "may not read the log at /");
+  await said(region("Native code on the server"), "may not read the log at /");
   await button("Log out").click();
   assert.deepEqual(await page.evaluate((token) => Object.values(sessionStorage).filter((it) => it.includes(token)), reader), []);
 
