@@ -4,7 +4,7 @@
 /** Size of a frame's length field, which is in front of the record. */
 export const LENGTH_BYTES = 8;
 
-const VARINT = 0;
+export const VARINT = 0;
 const FIXED64 = 1;
 const BYTES = 2;
 const FIXED32 = 5;
@@ -88,72 +88,9 @@ const CHECKSUM = 15;
  * @throws {RangeError} if the bytes are not a frame
  */
 export function decodeFrame(frame) {
-  const view = viewOf(frame);
-  if (frame.length < LENGTH_BYTES || view.getBigUint64(0) !== BigInt(frame.length - LENGTH_BYTES)) {
-    throw new RangeError("the length field of a frame does not match its size");
-  }
-  /** @type {LogRecord} */
-  const record = {
-    offset: 0n,
-    value: new Uint8Array(),
-    key: undefined,
-    headers: [],
-    timestampMs: undefined,
-    appendedMs: undefined,
-    producer: undefined,
-    batchRemaining: 0,
-    isGap: false,
-    checksum: undefined,
-    frame,
-    parts: [{ field: "length", start: 0, content: 0, end: LENGTH_BYTES }],
-  };
-  let sequence = 0n;
-  /** The latest timestamp of this record and all before it in the log. */
-  let latestMs = 0;
-  for (const { number, type, start, content, end, varint } of fields(frame, LENGTH_BYTES)) {
-    /** @type {FieldName} */
-    let field = "other";
-    if (number === VALUE && type === BYTES) {
-      field = "value";
-      record.value = frame.subarray(content, end);
-    } else if (number === OFFSET && type === VARINT) {
-      field = "offset";
-      record.offset = varint;
-    } else if (number === TIMESTAMP_MS && type === VARINT) {
-      field = "timestamp_ms";
-      latestMs = Number(varint);
-    } else if (number === KEY && type === BYTES) {
-      field = "key";
-      record.key = content < end ? frame.subarray(content, end) : undefined;
-    } else if (number === HEADERS && type === BYTES) {
-      field = "headers";
-      record.headers.push(decodeHeader(frame.subarray(content, end)));
-    } else if (number === BATCH_REMAINING && type === VARINT) {
-      field = "batch_remaining";
-      record.batchRemaining = Number(varint);
-    } else if (number === PRODUCER_ID && type === BYTES) {
-      field = "producer_id";
-      record.producer = content < end ? { id: frame.subarray(content, end), sequence } : undefined;
-    } else if (number === PRODUCER_SEQUENCE && type === VARINT) {
-      field = "producer_sequence";
-      sequence = varint;
-      if (record.producer) record.producer.sequence = sequence;
-    } else if (number === TIMES && type === BYTES) {
-      field = "times";
-      const [appended, own] = readVarints(frame.subarray(content, end));
-      record.appendedMs = Number(appended);
-      if (own !== undefined) record.timestampMs = Number(own);
-    } else if (number === GAP_RECORDS) {
-      record.isGap = true;
-    } else if (number === CHECKSUM && type === FIXED64) {
-      field = "checksum";
-      record.checksum = view.getBigUint64(content, true);
-    }
-    record.parts.push({ field, start, content, end });
-  }
-  record.timestampMs ??= latestMs || undefined;
-  record.appendedMs ??= latestMs || undefined;
-  return record;
+  const reader = new FrameReader(frame);
+  if (frame.length < LENGTH_BYTES || frameEnd(frame, 0) !== frame.length) throw new RangeError(WRONG_LENGTH);
+  return reader.decode(0, frame.length);
 }
 
 /**
@@ -164,15 +101,188 @@ export function decodeFrame(frame) {
  * @throws {RangeError} if the bytes are not frames
  */
 export function decodeFrames(frames) {
+  const reader = new FrameReader(frames);
   const records = [];
-  for (let at = 0; at < frames.length; ) {
-    if (frames.length - at < LENGTH_BYTES) throw new RangeError("a frame is cut short");
-    const end = at + LENGTH_BYTES + Number(viewOf(frames).getBigUint64(at));
-    const record = decodeFrame(frames.subarray(at, end));
-    if (!record.isGap) records.push(record);
-    at = end;
-  }
+  for (let record; (record = reader.next()); ) records.push(record);
   return records;
+}
+
+const WRONG_LENGTH = "the length field of a frame does not match its size";
+
+/**
+ * Decodes consecutive frames one at a time. That is faster than `decodeFrames` for a caller that keeps few records,
+ * because the garbage collector has to copy all objects that are still in use.
+ */
+export class FrameReader {
+  #frames;
+  #buffer;
+  #byteOffset;
+  #view;
+  #fields;
+  /** The position of the next frame. */
+  #at = 0;
+  /** How many parts the last frame had. Most frames have as many, and an array of the right size saves growing it. */
+  #partCount = 1;
+
+  /** @param {Bytes} frames */
+  constructor(frames) {
+    this.#frames = frames;
+    this.#buffer = frames.buffer;
+    this.#byteOffset = frames.byteOffset;
+    this.#view = new DataView(frames.buffer, frames.byteOffset, frames.length);
+    this.#fields = new FieldReader(frames);
+  }
+
+  /**
+   * Returns the next record, or undefined after the last one. Skips gaps.
+   *
+   * @throws {RangeError} if the bytes are not frames
+   */
+  next() {
+    const frames = this.#frames;
+    while (this.#at < frames.length) {
+      const start = this.#at;
+      if (frames.length - start < LENGTH_BYTES) throw new RangeError("a frame is cut short");
+      const end = frameEnd(frames, start);
+      if (end > frames.length) throw new RangeError(WRONG_LENGTH);
+      const record = this.decode(start, end);
+      this.#at = end;
+      if (!record.isGap) return record;
+    }
+    return undefined;
+  }
+
+  /** Returns the record of the last frame, without moving on. Returns undefined if that is a gap, or there is none. */
+  last() {
+    const frames = this.#frames;
+    let start = 0;
+    for (let end; (end = frameEnd(frames, start)) < frames.length; ) start = end;
+    return new FrameReader(frames.subarray(start)).next();
+  }
+
+  /**
+   * Decodes the frame between two positions.
+   *
+   * @param {number} from
+   * @param {number} to
+   * @returns {LogRecord}
+   */
+  decode(from, to) {
+    const fields = this.#fields;
+    /** @type {Part[]} */
+    const parts = new Array(this.#partCount);
+    let count = 0;
+    parts[count++] = { field: "length", start: 0, content: 0, end: LENGTH_BYTES };
+    /** @type {Header[]} */
+    const headers = [];
+    let value, key, timestampMs, appendedMs, producerId, checksum;
+    let offset = 0n;
+    let sequence = 0n;
+    let batchRemaining = 0;
+    let isGap = false;
+    /** The latest timestamp of this record and all before it in the log. */
+    let latestMs = 0;
+    for (let start = from + LENGTH_BYTES; start < to; ) {
+      const end = fields.read(start, to);
+      const { number, type, content } = fields;
+      /** @type {FieldName} */
+      let field = "other";
+      if (number === VALUE && type === BYTES) {
+        field = "value";
+        value = this.#bytes(content, end);
+      } else if (number === OFFSET && type === VARINT) {
+        field = "offset";
+        offset = fields.bigint();
+      } else if (number === TIMESTAMP_MS && type === VARINT) {
+        field = "timestamp_ms";
+        latestMs = fields.varint;
+      } else if (number === KEY && type === BYTES) {
+        field = "key";
+        key = content < end ? this.#bytes(content, end) : undefined;
+      } else if (number === HEADERS && type === BYTES) {
+        field = "headers";
+        headers.push(this.#header(content, end));
+      } else if (number === BATCH_REMAINING && type === VARINT) {
+        field = "batch_remaining";
+        batchRemaining = fields.varint;
+      } else if (number === PRODUCER_ID && type === BYTES) {
+        field = "producer_id";
+        producerId = content < end ? this.#bytes(content, end) : undefined;
+      } else if (number === PRODUCER_SEQUENCE && type === VARINT) {
+        field = "producer_sequence";
+        sequence = fields.bigint();
+      } else if (number === TIMES && type === BYTES) {
+        field = "times";
+        const times = fields.packed(content, end);
+        appendedMs = times[0] ?? NaN;
+        timestampMs = times[1] ?? timestampMs;
+      } else if (number === GAP_RECORDS) {
+        isGap = true;
+      } else if (number === CHECKSUM && type === FIXED64) {
+        field = "checksum";
+        checksum = this.#view.getBigUint64(content, true);
+      }
+      parts[count++] = { field, start: start - from, content: content - from, end: end - from };
+      start = end;
+    }
+    if (count !== this.#partCount) parts.length = this.#partCount = count;
+    return {
+      offset,
+      value: value ?? new Uint8Array(),
+      key,
+      headers,
+      timestampMs: timestampMs ?? (latestMs || undefined),
+      appendedMs: appendedMs ?? (latestMs || undefined),
+      producer: producerId && { id: producerId, sequence },
+      batchRemaining,
+      isGap,
+      checksum,
+      frame: this.#bytes(from, to),
+      parts,
+    };
+  }
+
+  /**
+   * @param {number} from
+   * @param {number} to
+   * @returns {Header}
+   */
+  #header(from, to) {
+    const fields = this.#fields;
+    let name = "";
+    let value;
+    for (let at = from; at < to; ) {
+      at = fields.read(at, to);
+      if (fields.type !== BYTES) continue;
+      if (fields.number === 1) name = DECODER.decode(this.#bytes(fields.content, at));
+      if (fields.number === 2) value = this.#bytes(fields.content, at);
+    }
+    return { name, value: value ?? new Uint8Array() };
+  }
+
+  /**
+   * Returns a view of the bytes between two positions, as `subarray` does, but faster.
+   *
+   * @param {number} from
+   * @param {number} to
+   */
+  #bytes(from, to) {
+    return new Uint8Array(this.#buffer, this.#byteOffset + from, to - from);
+  }
+}
+
+const DECODER = new TextDecoder();
+
+/**
+ * Returns the position after a frame, according to its length field.
+ *
+ * @param {Uint8Array} frames
+ * @param {number} start
+ */
+export function frameEnd(frames, start) {
+  let bytes = 0;
+  for (let at = start; at < start + LENGTH_BYTES; at++) bytes = bytes * 256 + (frames[at] ?? 0);
+  return start + LENGTH_BYTES + bytes;
 }
 
 /**
@@ -410,47 +520,85 @@ class Output {
   }
 }
 
-/**
- * @param {Bytes} header
- * @returns {Header}
- */
-function decodeHeader(header) {
-  /** @type {Header} */
-  const decoded = { name: "", value: new Uint8Array() };
-  for (const { number, type, content, end } of fields(header, 0)) {
-    if (type !== BYTES) continue;
-    if (number === 1) decoded.name = new TextDecoder().decode(header.subarray(content, end));
-    if (number === 2) decoded.value = header.subarray(content, end);
-  }
-  return decoded;
-}
+/** Reads protobuf fields in place, without allocating. The public properties describe the field that was read last. */
+export class FieldReader {
+  number = 0;
+  type = 0;
+  /** The position of the field's content, after its tag and any length prefix. */
+  content = 0;
+  /** The content of a varint field. From 2^53 on it is rounded; see `bigint`. */
+  varint = 0;
+  #bytes;
+  #at = 0;
 
-/**
- * Yields the fields of a protobuf message, starting at the position `from`.
- *
- * @param {Uint8Array} bytes
- * @param {number} from
- */
-function* fields(bytes, from) {
-  for (let at = from; at < bytes.length; ) {
-    const start = at;
-    const tag = readVarint(bytes, at);
-    const type = Number(tag.varint & 7n);
-    let [content, end, varint] = [tag.end, tag.end, 0n];
-    if (type === VARINT) {
-      ({ varint, end } = readVarint(bytes, content));
-    } else if (type === BYTES) {
-      const length = readVarint(bytes, content);
-      content = length.end;
-      end = content + Number(length.varint);
-    } else if (type === FIXED64 || type === FIXED32) {
-      end = content + (type === FIXED64 ? 8 : 4);
-    } else {
-      throw new RangeError(`a field has the unknown wire type ${type}`);
+  /** @param {Uint8Array} bytes */
+  constructor(bytes) {
+    this.#bytes = bytes;
+  }
+
+  /**
+   * Reads a field, and returns the position after it.
+   *
+   * @param {number} start
+   * @param {number} limit the end of the message
+   * @throws {RangeError} if the bytes are not a field
+   */
+  read(start, limit) {
+    this.#at = start;
+    const first = /** @type {number} */ (this.#bytes[start]);
+    const type = (this.type = first & 7);
+    // All known fields have a tag of one byte.
+    if (first < 0x80) this.#at++;
+    this.number = first < 0x80 ? first >> 3 : Math.floor(this.#next(limit) / 8);
+    let bytes = 0;
+    if (type === BYTES) bytes = this.#next(limit);
+    else if (type === FIXED64) bytes = 8;
+    else if (type === FIXED32) bytes = 4;
+    else if (type !== VARINT) throw new RangeError(`a field has the unknown wire type ${type}`);
+    this.content = this.#at;
+    if (type === VARINT) this.varint = this.#next(limit);
+    if (bytes > limit - this.#at) throw new RangeError("a field runs past the end of its record");
+    // `>>> 0` lets the engine keep positions as integers.
+    return this.#at + (bytes >>> 0);
+  }
+
+  /** Returns the exact content of a varint field. */
+  bigint() {
+    const { varint } = this;
+    // V8 converts a 32-bit integer several times as fast as another number.
+    if (varint < 2 ** 31) return BigInt(varint | 0);
+    return varint <= Number.MAX_SAFE_INTEGER ? BigInt(varint) : readVarint(this.#bytes, this.content).varint;
+  }
+
+  /**
+   * Returns the numbers of a packed field.
+   *
+   * @param {number} content
+   * @param {number} end
+   */
+  packed(content, end) {
+    const numbers = [];
+    for (this.#at = content; this.#at < end; ) numbers.push(this.#next(end));
+    return numbers;
+  }
+
+  /** Reads a varint. @param {number} limit */
+  #next(limit) {
+    const bytes = this.#bytes;
+    const start = this.#at;
+    let sum = 0;
+    // Seven bytes hold 49 bits, which a number represents exactly.
+    for (let at = start, scale = 1; at < limit && at < start + 7; scale *= 0x80) {
+      const byte = /** @type {number} */ (bytes[at++]);
+      sum += (byte & 0x7f) * scale;
+      if (byte < 0x80) {
+        this.#at = at;
+        return sum;
+      }
     }
-    if (end > bytes.length) throw new RangeError("a field runs past the end of its record");
-    yield { number: Number(tag.varint >> 3n), type, start, content, end, varint };
-    at = end;
+    const { varint, end } = readVarint(bytes.subarray(0, limit), start);
+    this.#at = end;
+    return Number(varint);
   }
 }
 
@@ -482,9 +630,4 @@ function readVarint(bytes, at) {
     if (byte < 0x80) return { varint: BigInt.asUintN(64, varint), end: at };
   }
   throw new RangeError("a number is cut short or longer than ten bytes");
-}
-
-/** @param {Uint8Array} bytes */
-function viewOf(bytes) {
-  return new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength);
 }

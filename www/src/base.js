@@ -5,6 +5,7 @@ import { decodeFrame, decodeFrames, encodeBatch, isBytes, toBytes } from "../fra
 import { asArgument, checkBytes, checkDurability, checkNumber, checkOffset, checkOptions, checkSignal, invalid } from "./check.js";
 import { ProglogError } from "./error.js";
 import { Queue } from "./queue.js";
+import { NO_RECORDS, ReadAhead, SCANNED_BYTES } from "./read_ahead.js";
 import { SHIP_OPTIONS, ship } from "./ship.js";
 
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
@@ -91,10 +92,6 @@ const PRODUCER_BYTES = 12;
 /** A batch's buffer is reused only if its size is between these limits. */
 const SPARE_BYTES_MIN = 4 << 10;
 const SPARE_BYTES_MAX = 4 << 20;
-/** How many bytes a scan reads at a time. */
-const SCANNED_BYTES = 256 << 10;
-/** How many it reads after a removal. Few, because a caller may remove something after every record. */
-const RESCANNED_BYTES = 4 << 10;
 /** The largest `bytesMax` that the module accepts. */
 const READ_BYTES_MAX = 2 ** 31 - 1;
 
@@ -249,6 +246,7 @@ export class LogBase {
     const { from, to } = range;
     if (to !== undefined) checkOffset(to);
     checkOffset(from ?? 0n);
+    const ahead = new ReadAhead(this.#calls, this.#queue);
     let next = from ?? undefined;
     // Only a start that the caller has chosen can be out of range.
     let [hasBegun, isStale] = [next === undefined, false];
@@ -258,13 +256,14 @@ export class LogBase {
         if (next === undefined || (hasBegun && next < this.lowestOffset)) next = this.lowestOffset;
         const at = next;
         const isOvertaken = () => hasBegun && (at < this.lowestOffset || at > this.nextOffset);
-        const records = isOvertaken() ? [] : await readAhead(call, at, isStale, isOvertaken);
+        const records = isOvertaken() ? NO_RECORDS : await ahead.read(call, at, isStale, isOvertaken);
         return { records, revision: this.#calls.revision };
       });
       if (!records) continue;
-      if (records.length === 0) return;
+      let record = records.next();
+      if (!record) return;
       hasBegun = true;
-      for (const record of records) {
+      for (; record; record = records.next()) {
         if (to !== undefined && record.offset >= to) return;
         yield record;
         next = record.offset + 1n;
@@ -289,6 +288,7 @@ export class LogBase {
     checkSignal(signal);
     if (from !== "end") checkOffset(from ?? 0n);
     const { ends } = this.#calls;
+    const ahead = new ReadAhead(this.#calls, this.#queue);
     let next = 0n;
     /** How many of `ends` were applied to `next`, once the subscription has begun. @type {number | undefined} */
     let seen;
@@ -309,11 +309,12 @@ export class LogBase {
         if (isTrimmed()) next = this.lowestOffset;
         // Take the offsets before reading, so that an append during the read counts as a change.
         const { offsets } = this.#calls;
-        const records = next === offsets.nextOffset ? [] : await readAhead(call, next, isStale, () => ends.length !== seen || isTrimmed());
+        const records = next === offsets.nextOffset ? NO_RECORDS : await ahead.read(call, next, isStale, () => ends.length !== seen || isTrimmed());
         return { offsets, records, revision: this.#calls.revision };
       });
       if (!records) continue;
-      for (const record of records) {
+      const first = records.next();
+      for (let record = first; record; record = records.next()) {
         if (signal?.aborted) return;
         isAtLowest = false;
         yield record;
@@ -322,7 +323,7 @@ export class LogBase {
         if (isStale) break;
       }
       // Skip a gap (offsets without records) at the end of the log.
-      if (records.length === 0 && next < offsets.nextOffset) next = offsets.nextOffset;
+      if (!first && next < offsets.nextOffset) next = offsets.nextOffset;
       if (next >= offsets.nextOffset) await this.#calls.changed(offsets, signal);
     }
   }
@@ -603,22 +604,4 @@ function withOwnProducer(record) {
 /** @param {Uint8Array | string} id */
 function copied(id) {
   return new Uint8Array(toBytes(id));
-}
-
-/**
- * Reads the next records of a scan or subscription. Returns `undefined` if the caller has to correct its position,
- * because another tab's truncation reached the leader just before the read.
- *
- * @param {(call: string, ...args: any[]) => Promise<any>} call
- * @param {bigint} from
- * @param {boolean} isStale whether a removal has made the last read useless
- * @param {() => boolean} isOvertaken called after a failed read, whose answer has updated the offsets
- */
-async function readAhead(call, from, isStale, isOvertaken) {
-  try {
-    return decodeFrames(await call("readBatch", from, isStale ? RESCANNED_BYTES : SCANNED_BYTES));
-  } catch (error) {
-    if (error instanceof ProglogError && error.kind === "OffsetOutOfRange" && isOvertaken()) return undefined;
-    throw error;
-  }
 }

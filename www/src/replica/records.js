@@ -1,7 +1,7 @@
-// Encodes and decodes a replica's records. This is several times as fast as `decodeFrames` in frame.js, which describes
-// every field and uses bigints. Offsets are numbers here: a stream never gets to 2^53.
+// Encodes and decodes a replica's records. It reads fields with the decoder of frame.js, but builds only what a replica
+// needs. Offsets are numbers here: a stream never gets to 2^53.
 
-import { LENGTH_BYTES, encodeBatch } from "../../frame.js";
+import { FieldReader, LENGTH_BYTES, VARINT, encodeBatch, frameEnd } from "../../frame.js";
 
 /** @typedef {import("../../frame.js").Bytes} Bytes */
 
@@ -45,8 +45,6 @@ export const RESERVED = /^(:|replica-(id|original)$|source-timestamp-ms$)/;
 const DECODER = new TextDecoder("utf-8", { ignoreBOM: true });
 /** Up to this length, a loop decodes ASCII faster than a call of `TextDecoder`. */
 const SHORT_BYTES = 12;
-/** The position in the frames that `recordsIn` or `skim` is reading. */
-let at = 0;
 
 /** @param {Draft[]} drafts @returns {Bytes} */
 export function encode(drafts) {
@@ -65,46 +63,80 @@ export function encode(drafts) {
 export function recordsIn(frames) {
   /** @type {Stored[]} */
   const records = [];
-  const text = (/** @type {number} */ end) => textOf(frames, at, (at = end));
-  for (at = 0; at < frames.length; ) {
-    const end = frameEnd(frames, at);
+  const fields = new FieldReader(frames);
+  for (let start = 0, end; start < frames.length; start = end) {
+    end = frameEnd(frames, start);
     /** @type {Stored} */
-    const record = { frame: frames.subarray(at, end), offset: 0, gap: 0, cause: 0, value: NO_BYTES, key: undefined, headers: [], timestampMs: undefined, remaining: 0, id: "", source: "", user: "", sequence: 0, original: undefined };
-    for (at += LENGTH_BYTES; at < end; ) {
-      // The fields are those of core/proto/log.proto. Only the checksum has a fixed size, and it is the last.
-      const tag = number(frames);
-      if (tag & 1) break;
-      const field = tag >> 3;
-      const content = number(frames);
-      const next = tag & 2 ? at + content : at;
-      if (field === 1) record.value = frames.subarray(at, next);
-      else if (field === 2) record.offset = content;
-      else if (field === 5) record.timestampMs = content;
-      else if (field === 6) record.key = text(next);
-      else if (field === 8) record.remaining = content;
-      else if (field === 12) record.gap = content;
-      else if (field === 13) record.cause = content;
-      else if (field === 14) {
-        // Field 14 holds the append time, then the record's timestamp if it differs from field 5.
-        number(frames);
-        if (at < next) record.timestampMs = number(frames);
-      } else if (field === 7) {
-        // Field 7 is a header: a name and a value, each with a tag and a length. An empty name or value is omitted.
-        const name = at < next && frames[at] === 10 ? text((number(frames), number(frames)) + at) : "";
-        if (at < next) number(frames), number(frames);
-        if (name === ID_HEADER) record.id = text(next);
-        else if (name === ":source") record.source = text(next);
-        else if (name === ":user") record.user = text(next);
-        else if (name === ":seq") record.sequence = Number(text(next));
-        else if (name === ORIGINAL_HEADER) record.original = Number(text(next));
-        else if (!RESERVED.test(name)) record.headers.push({ name, value: frames.subarray(at, next) });
-      }
-      at = next;
+    const record = { frame: frames.subarray(start, end), offset: 0, gap: 0, cause: 0, value: NO_BYTES, key: undefined, headers: [], timestampMs: undefined, remaining: 0, id: "", source: "", user: "", sequence: 0, original: undefined };
+    // The fields are those of core/proto/log.proto.
+    for (let at = start + LENGTH_BYTES; (at = nextField(fields, at, Math.min(end, frames.length))); ) {
+      const { number, content, varint } = fields;
+      if (fields.type === VARINT) {
+        if (number === 2) record.offset = varint;
+        else if (number === 5) record.timestampMs = varint;
+        else if (number === 8) record.remaining = varint;
+        else if (number === 12) record.gap = varint;
+        else if (number === 13) record.cause = varint;
+      } else if (number === 1) record.value = frames.subarray(content, at);
+      else if (number === 6) record.key = textOf(frames, content, at);
+      else if (number === 7) addHeader(record, frames, fields, at);
+      else if (number === 14) record.timestampMs = ownTime(fields, at) ?? record.timestampMs;
     }
-    at = end;
     records.push(record);
   }
   return records;
+}
+
+/**
+ * Reads a field, and returns the position after it. Returns 0 at the end of the message, and at a damaged field.
+ *
+ * @param {FieldReader} fields
+ * @param {number} start
+ * @param {number} limit the end of the message
+ */
+function nextField(fields, start, limit) {
+  try {
+    return start < limit ? fields.read(start, limit) : 0;
+  } catch {
+    return 0;
+  }
+}
+
+/**
+ * Decodes field 14, which holds the append time, then the record's timestamp if it differs from field 5.
+ *
+ * @param {FieldReader} fields has just read the field
+ * @param {number} end
+ */
+function ownTime(fields, end) {
+  try {
+    return fields.packed(fields.content, end)[1];
+  } catch {
+    return undefined;
+  }
+}
+
+/**
+ * Decodes a header into a record. An empty name or value is omitted in the frame.
+ *
+ * @param {Stored} record
+ * @param {Bytes} frames
+ * @param {FieldReader} fields has just read the header's field
+ * @param {number} end
+ */
+function addHeader(record, frames, fields, end) {
+  let name = "";
+  let value = end;
+  for (let at = fields.content; (at = nextField(fields, at, end)); ) {
+    if (fields.number === 1) name = textOf(frames, fields.content, at);
+    else value = fields.content;
+  }
+  if (name === ID_HEADER) record.id = textOf(frames, value, end);
+  else if (name === ":source") record.source = textOf(frames, value, end);
+  else if (name === ":user") record.user = textOf(frames, value, end);
+  else if (name === ":seq") record.sequence = Number(textOf(frames, value, end));
+  else if (name === ORIGINAL_HEADER) record.original = Number(textOf(frames, value, end));
+  else if (!RESERVED.test(name)) record.headers.push({ name, value: frames.subarray(value, end) });
 }
 
 /**
@@ -125,48 +157,27 @@ export function textOf(bytes, from = 0, to = bytes.length) {
 }
 
 /**
- * Returns the position after a frame.
- *
- * @param {Uint8Array} frames
- * @param {number} start
- */
-function frameEnd(frames, start) {
-  let bytes = 0;
-  for (let n = start + 4; n < start + LENGTH_BYTES; n++) bytes = bytes * 256 + (frames[n] ?? 0);
-  return start + LENGTH_BYTES + bytes;
-}
-
-/**
- * Returns the offset after these frames, and their size up to the end of the last complete batch. Allocates nothing.
+ * Returns the offset after these frames, and their size up to the end of the last complete batch. Builds no records.
  *
  * @param {Uint8Array} frames
  */
 export function skim(frames) {
+  const fields = new FieldReader(frames);
   let next = 0;
   let wholeBytes = 0;
-  for (at = 0; at < frames.length; ) {
-    const end = frameEnd(frames, at);
+  for (let start = 0, end; start < frames.length; start = end) {
+    end = frameEnd(frames, start);
     let offset = 0;
     let endsBatch = true;
-    at += LENGTH_BYTES;
-    for (let tag; at < end && !((tag = number(frames)) & 1); ) {
-      const content = number(frames);
-      if (tag & 2) at += content;
-      else if (tag >> 3 === 2) offset = content;
-      else if (tag >> 3 === 8 || tag >> 3 === 12) endsBatch = false;
+    for (let at = start + LENGTH_BYTES; (at = nextField(fields, at, Math.min(end, frames.length))); ) {
+      if (fields.type !== VARINT) continue;
+      if (fields.number === 2) offset = fields.varint;
+      else if (fields.number === 8 || fields.number === 12) endsBatch = false;
     }
     next = offset + 1;
-    at = end;
     if (endsBatch) wholeBytes = end;
   }
   return { next, wholeBytes };
-}
-
-/** Reads a varint. @param {Uint8Array} frames */
-function number(frames) {
-  let sum = 0;
-  for (let scale = 1, byte = 128; byte > 127; scale *= 128) sum += ((byte = frames[at++] ?? 0) & 127) * scale;
-  return sum;
 }
 
 /** Copies parts into one array. @param {Uint8Array[]} parts @returns {Bytes} */
