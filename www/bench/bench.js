@@ -4,7 +4,8 @@
 //   --rounds 3                      number of rounds
 //   --ms 2000                       duration of each measurement; SQLite needs time to reach full speed
 //   --records 1000,100000,1000000   sizes of the logs that are opened
-//   --starts 7                      how often each log is opened
+//   --starts 7                      how often each log is opened or scanned
+//   --scanned 200000                size of the log that is scanned
 //   --firsts 7                      how often each database is created in a new profile of the browser
 //   --only REGEXP                   measures only rows whose title matches; `replica` selects the replica rows, which
 //                                   need the program in PROGLOG_BIN, and are measured `--starts` times
@@ -32,6 +33,8 @@ const GOALS = /** @type {const} */ ([
   ["batch of 1,000, 100 B", "sqlite", 6],
   ["batch of 10,000, 100 B", "sqlite", 5],
 ]);
+/** A scan should take at most this many times as long as reading a bare file. */
+const SCAN_RATIO_MAX = 2.5;
 
 const { values } = parseArgs({
   options: {
@@ -39,6 +42,7 @@ const { values } = parseArgs({
     ms: { type: "string", default: "2000" },
     records: { type: "string", default: "1000,100000,1000000" },
     starts: { type: "string", default: "7" },
+    scanned: { type: "string", default: "200000" },
     firsts: { type: "string", default: "7" },
     only: { type: "string" },
     directory: { type: "string", default: tmpdir() },
@@ -56,6 +60,7 @@ try {
     ms: Number(values.ms),
     records: values.records.split(",").map(Number),
     starts: Number(values.starts),
+    scanned: Number(values.scanned),
     only: values.only ? new RegExp(values.only) : undefined,
   };
   const isShown = process.stderr.isTTY;
@@ -77,8 +82,11 @@ try {
   };
   console.log(Object.entries(machine).map(([name, value]) => `${name}: ${value}`).join("\n"));
   printGoals(rows);
-  for (const unit of /** @type {const} */ (["a second", "ms"])) print(rows.filter((row) => row.unit === unit));
-  printGrowth(rows.filter((row) => row.unit === "ms"));
+  const started = rows.filter(({ title }) => title.startsWith("start"));
+  print(rows.filter(({ unit }) => unit === "a second"));
+  print(started);
+  printGrowth(started);
+  printScan(rows.find(({ title }) => title.startsWith("scan")));
   if (first) {
     print([first.row]);
     const sizes = Object.entries(first.gzippedBytes).map(([subject, bytes]) => `${subject} ${whole(bytes / 1000)}`);
@@ -146,6 +154,13 @@ function print(rows) {
   }
   const what = first.unit === "ms" ? "how many times as long as proglog" : "how many times as many proglog does";
   console.log(`\nMedians; after the semicolon ${what}: median, and least to most of a round.`);
+}
+
+/** @param {Row | undefined} row */
+function printScan(row) {
+  if (!row) return;
+  print([row]);
+  console.log(`\nThe scan takes ${ratio(ratiosTo(row.subjects, "floor"))} times as long as the floor's; the goal is at most ${SCAN_RATIO_MAX}.`);
 }
 
 /** Prints how much longer the largest log takes to open than the smallest. @param {Row[]} rows */

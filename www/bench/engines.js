@@ -13,6 +13,8 @@ import { ROWS_LAST, SQLITE_PRAGMAS } from "./sqlite.js";
  * @property {(value: Uint8Array) => unknown} append
  * @property {(values: Uint8Array[]) => unknown} appendBatch
  * @property {() => Last | Promise<Last>} last
+ * @property {() => AsyncIterable<{ value: Uint8Array }>} [scan] yields all values
+ * @property {(position: number, bytes: number) => Uint8Array} [read] reads the floor's file
  * @property {() => unknown} close
  */
 
@@ -144,6 +146,11 @@ async function openFloor(name, isIndexed) {
       const value = new Uint8Array(bytes);
       handle.read(value, { at: end - bytes });
       return { count, value };
+    },
+    read(/** @type {number} */ at, /** @type {number} */ length) {
+      const part = new Uint8Array(Math.min(length, end - at));
+      handle.read(part, { at });
+      return part;
     },
     close: () => handle.close(),
   };

@@ -18,6 +18,10 @@ const CLIENTS = {
 };
 
 const STORE = "records";
+/** The size of a value in the databases that `make` creates. */
+const VALUE_BYTES = 100;
+/** How many records IndexedDB and the floor read at a time. That is about as many bytes as proglog reads. */
+const SCANNED_RECORDS = 2500;
 
 /**
  * Creates a database, measures appends to it, and deletes it.
@@ -44,7 +48,7 @@ export async function append(subject, work) {
 }
 
 /**
- * Creates a database that `start` opens later.
+ * Creates a database that `start` or `scan` opens later.
  *
  * @param {string} subject
  * @param {number} records
@@ -53,8 +57,8 @@ export async function make(subject, records) {
   const name = `of-${records}`;
   // Filling is not measured, so SQLite does it inside its worker, which is faster.
   const engine = subject === "sqlite" ? await Remote.open(subject, name) : await clientOf(subject).open(name);
-  if (engine instanceof Remote) await engine.fill(records, 100, 1000);
-  else await fill(engine, records, 100, 1000);
+  if (engine instanceof Remote) await engine.fill(records, VALUE_BYTES, 1000);
+  else await fill(engine, records, VALUE_BYTES, 1000);
   await engine.close();
 }
 
@@ -72,6 +76,29 @@ export async function start(subject, records) {
   const { count, value } = await engine.last();
   const ms = performance.now() - began;
   const number = value && new DataView(value.buffer, value.byteOffset).getFloat64(0);
+  if (count !== records || number !== records - 1) throw new Error(`${count} records of ${records}, the last is ${number}`);
+  await engine.close();
+  return ms;
+}
+
+/**
+ * Measures how long it takes to iterate over all records of an open database.
+ *
+ * @param {string} subject
+ * @param {number} records
+ * @returns {Promise<number>} milliseconds
+ */
+export async function scan(subject, records) {
+  const engine = await clientOf(subject).open(`of-${records}`);
+  const began = performance.now();
+  let count = 0;
+  let last;
+  for await (const { value } of engine.scan?.() ?? []) {
+    if (value.length === VALUE_BYTES) count++;
+    last = value;
+  }
+  const ms = performance.now() - began;
+  const number = last && new DataView(last.buffer, last.byteOffset).getFloat64(0);
   if (count !== records || number !== records - 1) throw new Error(`${count} records of ${records}, the last is ${number}`);
   await engine.close();
   return ms;
@@ -110,6 +137,7 @@ async function openProglog(name) {
       const { nextOffset, lowestOffset } = log;
       return { count: Number(nextOffset - lowestOffset), value: (await log.read(nextOffset - 1n))?.value };
     },
+    scan: () => log.scan(),
     close: () => log.close(),
   };
 }
@@ -137,6 +165,13 @@ async function openIndexedDb(name) {
     async last() {
       const cursor = await done(db.transaction(STORE).objectStore(STORE).openCursor(null, "prev"));
       return { count: Number(cursor?.key ?? 0), value: cursor?.value };
+    },
+    async *scan() {
+      for (let key = 1; ; key += SCANNED_RECORDS) {
+        const values = await done(db.transaction(STORE).objectStore(STORE).getAll(IDBKeyRange.lowerBound(key), SCANNED_RECORDS));
+        if (values.length === 0) return;
+        for (const value of values) yield { value };
+      }
     },
     close: () => db.close(),
   };
@@ -206,6 +241,17 @@ class Remote {
   /** @returns {Promise<Last>} */
   last() {
     return this.#call("last");
+  }
+
+  /** Yields the values in the floor's file. */
+  async *scan() {
+    for (let at = 0; ; ) {
+      /** @type {Uint8Array} */
+      const bytes = await this.#call("read", at, SCANNED_RECORDS * VALUE_BYTES);
+      if (bytes.length === 0) return;
+      for (let start = 0; start < bytes.length; start += VALUE_BYTES) yield { value: bytes.subarray(start, start + VALUE_BYTES) };
+      at += bytes.length;
+    }
   }
 
   /**

@@ -15,7 +15,8 @@ import { FIRST } from "./first.js";
 
 /**
  * What to measure. Appends are measured in `rounds` rounds; see `Work` in measure.js for `warmUps` and `ms`. `records`
- * lists log sizes, and a log of each size is opened `starts` times. `only` filters measurements by title.
+ * lists log sizes, and a log of each size is opened `starts` times. A log of `scanned` records is scanned as often.
+ * `only` filters measurements by title.
  *
  * @typedef {object} Plan
  * @property {number} rounds
@@ -23,6 +24,7 @@ import { FIRST } from "./first.js";
  * @property {number} ms
  * @property {number[]} records
  * @property {number} starts
+ * @property {number} scanned
  * @property {RegExp | undefined} [only]
  */
 
@@ -52,6 +54,7 @@ export const APPENDERS = [
   "floor in the worker",
 ];
 export const STARTERS = ["proglog", "indexeddb", "sqlite"];
+export const SCANNERS = ["proglog", "indexeddb", "floor"];
 
 const WWW = join(dirname(fileURLToPath(import.meta.url)), "..");
 /** The type that `statfs` reports for a tmpfs. */
@@ -63,7 +66,7 @@ const TMPFS = 0x01021994;
  * @param {Plan} plan
  * @param {(what: string) => void} [tell]
  */
-export async function measureAll(profile, { rounds, warmUps, ms, records, starts, only }, tell = () => {}) {
+export async function measureAll(profile, { rounds, warmUps, ms, records, starts, scanned, only }, tell = () => {}) {
   if (statfsSync(profile).type === TMPFS) throw new Error(`${profile} is in memory; give a directory on a disk`);
   const site = await Site.startPlain(profile);
   try {
@@ -71,6 +74,7 @@ export async function measureAll(profile, { rounds, warmUps, ms, records, starts
     // Measure opening first, before the append measurements write gigabytes to the profile.
     const sizes = records.filter((size) => !only || only.test(startTitle(size)));
     const started = await measureStarts(site, sizes, starts, tell);
+    const scans = !only || only.test(scanTitle(scanned)) ? [await measureScans(site, scanned, starts, tell)] : [];
     const wanted = WORK.filter(({ title }) => !only || only.test(title));
     const appended = wanted.map(({ title }) => newRow(title, "a second", APPENDERS));
     const page = await newPage(site);
@@ -87,7 +91,7 @@ export async function measureAll(profile, { rounds, warmUps, ms, records, starts
       }
     }
     await page.close();
-    return { version, rows: [...appended, ...started] };
+    return { version, rows: [...appended, ...started, ...scans] };
   } finally {
     await site.stop();
   }
@@ -173,11 +177,40 @@ function startTitle(records) {
 }
 
 /**
+ * Measures how long a scan takes, each time in a new page, as at the start of an application.
+ *
+ * @param {Site} site
+ * @param {number} records
+ * @param {number} rounds
+ * @param {(what: string) => void} tell
+ */
+async function measureScans(site, records, rounds, tell) {
+  const row = newRow(scanTitle(records), "ms", SCANNERS);
+  for (const subject of SCANNERS) {
+    tell(`making ${records} records, ${subject}`);
+    await once(site, subject, "make", records);
+  }
+  for (let round = 0; round < rounds; round++) {
+    for (const subject of rotated(SCANNERS, round)) {
+      tell(`round ${round + 1}: ${row.title}, ${subject}`);
+      row.subjects[subject]?.push(await once(site, subject, "scan", records));
+    }
+  }
+  for (const subject of SCANNERS) await once(site, subject, "remove", records);
+  return row;
+}
+
+/** @param {number} records number of records in the log */
+function scanTitle(records) {
+  return `scan, ${records.toLocaleString("en")} records`;
+}
+
+/**
  * Calls a function of page.js in a page of its own.
  *
  * @param {Site} site
  * @param {string} subject
- * @param {"make" | "start" | "remove"} call
+ * @param {"make" | "start" | "scan" | "remove"} call
  * @param {number} records
  * @returns {Promise<any>}
  */

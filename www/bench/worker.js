@@ -17,6 +17,7 @@ const CALLS = {
   append: (value) => open?.append(value),
   appendBatch: (values) => open?.appendBatch(values),
   last: () => open?.last(),
+  read: (position, bytes) => open?.read?.(position, bytes),
   close: () => open?.close(),
   measure: (work) => open && measure(open, work),
   fill: (records, bytes, batch) => open && fill(open, records, bytes, batch),
@@ -27,7 +28,8 @@ self.addEventListener("message", async ({ data: { id, call, args } }) => {
   try {
     const result = await CALLS[call]?.(...args);
     // Leave out the result of an append, because no one uses it.
-    self.postMessage({ id, result: call.startsWith("append") ? undefined : result });
+    const transfer = result instanceof Uint8Array ? [result.buffer] : [];
+    self.postMessage({ id, result: call.startsWith("append") ? undefined : result }, { transfer });
   } catch (error) {
     self.postMessage({ id, error: `${error}` });
   }

@@ -5,22 +5,22 @@ import assert from "node:assert/strict";
 import { after, test } from "node:test";
 
 import { measureReplica } from "../bench/replica.js";
-import { APPENDERS, STARTERS, measureAll } from "../bench/rounds.js";
+import { APPENDERS, SCANNERS, STARTERS, measureAll } from "../bench/rounds.js";
 import { Scratch } from "./program.js";
 
-const SHORT = /^append, 100 B|^batch of 100,|^start/;
+const SHORT = /^append, 100 B|^batch of 100,|^start|^scan/;
 const scratch = new Scratch();
 
 after(() => scratch.remove());
 
 test("each subject of the benchmark appends, reads back and opens again", async () => {
-  const { rows } = await measureAll(scratch.path, { rounds: 1, warmUps: 1, ms: 10, records: [1500], starts: 1, only: SHORT });
+  const { rows } = await measureAll(scratch.path, { rounds: 1, warmUps: 1, ms: 10, records: [1500], starts: 1, scanned: 3000, only: SHORT });
   assert.deepEqual(
     rows.map(({ title }) => title),
-    ["append, 100 B", "append, 100 B, 100 at once", "batch of 100, 100 B", "start, 1,500 records"],
+    ["append, 100 B", "append, 100 B, 100 at once", "batch of 100, 100 B", "start, 1,500 records", "scan, 3,000 records"],
   );
   for (const { title, subjects } of rows) {
-    assert.deepEqual(Object.keys(subjects), title.startsWith("start") ? STARTERS : APPENDERS);
+    assert.deepEqual(Object.keys(subjects), title.startsWith("start") ? STARTERS : title.startsWith("scan") ? SCANNERS : APPENDERS);
     for (const [subject, measured] of Object.entries(subjects)) {
       assert.equal(measured.length, 1, `${title}, ${subject}`);
       assert.ok(Number(measured[0]) > 0, `${title}, ${subject}: ${measured}`);
