@@ -296,7 +296,7 @@ export function frameEnd(frames, start) {
  */
 export function encodeBatch(records, nowMs = 0, spare) {
   let bytes = 0;
-  for (const record of records) bytes += RECORD_BYTES + checked(record?.value, "the value").length;
+  for (const record of records) bytes += RECORD_BYTES + checked(record?.value, "the value", JSON_ADVICE).length;
   const isSpareFilled = spare !== undefined && bytes <= spare.byteLength && isNearly(bytes, spare.byteLength);
   const output = new Output(isSpareFilled ? spare : new ArrayBuffer(bytes));
   for (const record of records) encodeRecord(output, record, nowMs);
@@ -315,15 +315,19 @@ export function isBytes(value) {
 
 const { toString } = Object.prototype;
 
+/** Ends the message about a value that a log cannot store as it is. */
+export const JSON_ADVICE = ". To store JSON, append JSON.stringify(value), and read it with json(record)";
+
 /**
  * Throws unless a value is a string or a Uint8Array: other types would be encoded as no bytes or as wrong ones.
  *
  * @template {Uint8Array | string} T
  * @param {T} value
  * @param {string} what the value's name, for the message
+ * @param {string} [advice] is added to the message
  */
-function checked(value, what) {
-  if (typeof value !== "string" && !isBytes(value)) throw new TypeError(`${what} is neither a string nor a Uint8Array; give one of these`);
+function checked(value, what, advice = "") {
+  if (typeof value !== "string" && !isBytes(value)) throw new TypeError(`${what} is neither a string nor a Uint8Array; give one of these${advice}`);
   return value;
 }
 

@@ -1,8 +1,8 @@
 // The methods of an open log. They are the same in browsers, where a worker has the files, and in Node.js, where the
 // files are on disk.
 
-import { decodeFrame, decodeFrames, encodeBatch, isBytes, toBytes } from "../frame.js";
-import { asArgument, checkBytes, checkDurability, checkNumber, checkOffset, checkOptions, checkSignal, invalid } from "./check.js";
+import { JSON_ADVICE, decodeFrame, decodeFrames, encodeBatch, isBytes, toBytes } from "../frame.js";
+import { asArgument, checkBytes, checkDurability, checkNumber, checkOffset, checkOptions, checkSignal, invalid, warnOfCallback } from "./check.js";
 import { ProglogError } from "./error.js";
 import { Queue } from "./queue.js";
 import { NO_RECORDS, ReadAhead, SCANNED_BYTES } from "./read_ahead.js";
@@ -24,7 +24,20 @@ import { SHIP_OPTIONS, ship } from "./ship.js";
  *
  * @typedef {object} AppendOptions
  * @property {Durability} [durability] by default the log's
- * @property {bigint} [expectedNextOffset]
+ * @property {bigint | number} [expectedNextOffset]
+ */
+
+/** @typedef {{ from?: bigint | number, to?: bigint | number }} ScanOptions */
+
+/**
+ * Options of a subscription.
+ *
+ * @typedef {object} SubscribeOptions
+ * @property {bigint | number | "end"} [from] the lowest offset by default
+ * @property {AbortSignal} [signal] ends the subscription
+ * @property {(nextOffset: bigint) => unknown} [onTruncate] called when records that the subscription has passed were
+ *   removed from the log's end, as by `reset` or `truncateAfter`. Discard the records from `nextOffset` on. The
+ *   subscription awaits the result, and then continues at that offset
  */
 
 /**
@@ -190,7 +203,7 @@ export class LogBase {
     // Copy the array so that holes become undefined and are rejected. `map` alone would skip them.
     const whole = [...records].map((record) => {
       if (isValue(record)) return { value: /** @type {string} */ (record) };
-      checkOptions(record, "a record of a batch", RECORD_FIELDS);
+      checkOptions(record, "a record of a batch", RECORD_FIELDS, "value" in Object(record) ? "" : JSON_ADVICE);
       return /** @type {NewRecord} */ (record);
     });
     let offset = await this.#append(whole, options);
@@ -200,13 +213,13 @@ export class LogBase {
   /**
    * Reads the record with this offset. Returns undefined past the end of the log.
    *
-   * @param {bigint} offset
+   * @param {bigint | number} offset
    * @returns {Promise<LogRecord | undefined>}
    * @throws {ProglogError} "Corrupt" if the record is damaged, "Gap" if it was removed by a compaction or given up by a
    *   repair, "OffsetOutOfRange" if the log begins above it
    */
   async read(offset) {
-    checkOffset(offset);
+    offset = checkOffset(offset);
     return this.#queue.read(async (call) => {
       try {
         return decodeFrame(await call("read", offset));
@@ -222,13 +235,13 @@ export class LogBase {
    * Reads about `bytesMax` bytes of consecutive records starting at `from`, but at least one record. Returns an empty
    * array at the end of the log.
    *
-   * @param {bigint} from
+   * @param {bigint | number} from
    * @param {number} [bytesMax]
    * @returns {Promise<LogRecord[]>}
    * @throws {ProglogError}
    */
   async readBatch(from, bytesMax = SCANNED_BYTES) {
-    checkOffset(from);
+    from = checkOffset(from);
     checkNumber(bytesMax, "bytesMax");
     return decodeFrames(await this.#read("readBatch", from, Math.min(bytesMax, READ_BYTES_MAX)));
   }
@@ -237,17 +250,23 @@ export class LogBase {
    * Yields the records from `from` on, which is the lowest offset by default. Stops before `to`, or when it reaches the
    * end of the log.
    *
-   * @param {{ from?: bigint, to?: bigint }} [range]
+   * @param {ScanOptions} [range]
+   * @param {never[]} none takes no callback; use `for await`
    * @returns {AsyncGenerator<LogRecord, void, void>}
    * @throws {ProglogError} at a damaged record
    */
-  async *scan(range = {}) {
+  scan(range = {}, ...none) {
+    warnOfCallback("scan", [range, ...none]);
+    return this.#scan(range);
+  }
+
+  /** @param {ScanOptions} range */
+  async *#scan(range) {
     checkOptions(range, "a scan", ["from", "to"]);
-    const { from, to } = range;
-    if (to !== undefined) checkOffset(to);
-    checkOffset(from ?? 0n);
+    const to = range.to === undefined ? undefined : checkOffset(range.to);
+    const from = range.from ?? undefined;
     const ahead = new ReadAhead(this.#calls, this.#queue);
-    let next = from ?? undefined;
+    let next = from === undefined ? undefined : checkOffset(from);
     // Only a start that the caller has chosen can be out of range.
     let [hasBegun, isStale] = [next === undefined, false];
     while (to === undefined || next === undefined || next < to) {
@@ -277,16 +296,25 @@ export class LogBase {
    * Yields the records from `from` on, then new records as any tab appends them, until the signal is aborted. With
    * `from: "end"` it yields only new records.
    *
-   * @param {{ from?: bigint | "end", signal?: AbortSignal }} [options]
+   * @param {SubscribeOptions} [options]
+   * @param {never[]} none takes no callback; use `for await`
    * @returns {AsyncGenerator<LogRecord, void, void>}
    * @throws {ProglogError} "Corrupt" at a damaged record; "Unavailable" if the tab that has the files does not answer
    *   for 10 s
    */
-  async *subscribe(options = {}) {
-    checkOptions(options, "a subscription", ["from", "signal"]);
-    const { from, signal } = options;
+  subscribe(options = {}, ...none) {
+    warnOfCallback("subscribe", [options, ...none]);
+    return this.#subscribe(options);
+  }
+
+  /** @param {SubscribeOptions} options */
+  async *#subscribe(options) {
+    checkOptions(options, "a subscription", ["from", "signal", "onTruncate"]);
+    const { signal, onTruncate } = options;
     checkSignal(signal);
-    if (from !== "end") checkOffset(from ?? 0n);
+    if (onTruncate !== undefined && typeof onTruncate !== "function") throw invalid("onTruncate must be a function");
+    const given = options.from ?? undefined;
+    const from = given === undefined || given === "end" ? given : checkOffset(given);
     const { ends } = this.#calls;
     const ahead = new ReadAhead(this.#calls, this.#queue);
     let next = 0n;
@@ -294,17 +322,20 @@ export class LogBase {
     let seen;
     let isStale = false;
     // Without `from`, the subscription begins at the lowest offset, even if the cached one is outdated.
-    let isAtLowest = (from ?? undefined) === undefined;
+    let isAtLowest = from === undefined;
     while (!signal?.aborted) {
-      const { offsets, records, revision } = await this.#queue.read(async (call) => {
+      const { offsets, records, revision, isRewound } = await this.#queue.read(async (call) => {
         if (seen === undefined) {
           // Refresh the cached offsets, to get the current end of the log.
           if (from === "end") await call("look");
           next = from === "end" ? this.nextOffset : (from ?? this.lowestOffset);
         }
         // Rewind after a truncation, because new records reuse offsets that this subscription may have passed.
+        const passed = next;
         for (const end of ends.slice(seen ?? ends.length)) if (next > end) next = end;
         seen = ends.length;
+        // `onTruncate` runs outside this turn, so that it can call the log.
+        if (onTruncate && next < passed) return { offsets: this.#calls.offsets, isRewound: true };
         const isTrimmed = () => isAtLowest && next < this.lowestOffset;
         if (isTrimmed()) next = this.lowestOffset;
         // Take the offsets before reading, so that an append during the read counts as a change.
@@ -312,6 +343,7 @@ export class LogBase {
         const records = next === offsets.nextOffset ? NO_RECORDS : await ahead.read(call, next, isStale, () => ends.length !== seen || isTrimmed());
         return { offsets, records, revision: this.#calls.revision };
       });
+      if (isRewound && !signal?.aborted) await onTruncate?.(next);
       if (!records) continue;
       const first = records.next();
       for (let record = first; record; record = records.next()) {
@@ -343,11 +375,11 @@ export class LogBase {
   /**
    * Returns the place of a record: the base offset of its segment, and the position of its frame in the store.
    *
-   * @param {bigint} offset
+   * @param {bigint | number} offset
    * @returns {Promise<{ segment: bigint, position: bigint }>}
    */
   async locate(offset) {
-    checkOffset(offset);
+    offset = checkOffset(offset);
     const [segment, position] = await this.#read("locate", offset);
     return { segment, position };
   }
@@ -366,11 +398,11 @@ export class LogBase {
   /**
    * Removes the segments that have only records below this offset.
    *
-   * @param {bigint} offset
+   * @param {bigint | number} offset
    * @returns {Promise<void>}
    */
   async truncateBefore(offset) {
-    checkOffset(offset);
+    offset = checkOffset(offset);
     return this.#change("truncateBefore", offset);
   }
 
@@ -378,11 +410,11 @@ export class LogBase {
    * Removes one record for good, for example because it holds personal data. No file of the log has its bytes
    * afterwards. All other records keep their offsets.
    *
-   * @param {bigint} offset
+   * @param {bigint | number} offset
    * @returns {Promise<void>}
    */
   async redact(offset) {
-    checkOffset(offset);
+    offset = checkOffset(offset);
     return this.#change("redact", offset);
   }
 
@@ -402,11 +434,11 @@ export class LogBase {
   /**
    * Removes all records above this offset.
    *
-   * @param {bigint} offset
+   * @param {bigint | number} offset
    * @returns {Promise<void>}
    */
   async truncateAfter(offset) {
-    checkOffset(offset);
+    offset = checkOffset(offset);
     return this.#change("truncateAfter", offset);
   }
 
@@ -547,7 +579,7 @@ export class LogBase {
    */
   async #append(given, { durability = this.#durability, expectedNextOffset }) {
     const promise = checkDurability(durability);
-    if (expectedNextOffset !== undefined) checkOffset(expectedNextOffset);
+    if (expectedNextOffset !== undefined) expectedNextOffset = checkOffset(expectedNextOffset);
     const records = given.map(withOwnProducer);
     const isShared = this.#calls.isShared && records.every((record) => !record?.producer);
     const numbered = (/** @type {NewRecord} */ record) => ({

@@ -11,18 +11,21 @@ const ARCHIVES = ["[object ArrayBuffer]", "[object Blob]", "[object File]"];
 const OFFSET_MAX = 2n ** 63n - 1n;
 
 /**
- * Rejects an invalid offset. A value above the maximum would wrap in the wasm module and address another record.
+ * Returns an offset as a bigint, or rejects it. A value above the maximum would wrap in the wasm module and address
+ * another record, and a number from 2^53 on may have been rounded.
  *
  * @param {unknown} offset
  */
 export function checkOffset(offset) {
-  if (typeof offset !== "bigint" || offset < 0n || offset > OFFSET_MAX) {
-    throw invalid(`${show(offset)} is not an offset; give a bigint from 0n to 2n ** 63n - 1n`);
+  const exact = Number.isSafeInteger(offset) ? BigInt(/** @type {number} */ (offset)) : offset;
+  if (typeof exact !== "bigint" || exact < 0n || exact > OFFSET_MAX) {
+    throw invalid(`${show(offset)} is not an offset; give a whole number from 0 to 2 ** 53 - 1, or a bigint from 0n to 2n ** 63n - 1n`);
   }
+  return exact;
 }
 
 /**
- * @param {{ segmentBytesMax?: number, indexBytesMax?: number, recordBytesMax?: number, initialOffset?: bigint }} limits
+ * @param {{ segmentBytesMax?: number, indexBytesMax?: number, recordBytesMax?: number, initialOffset?: bigint | number }} limits
  */
 export function checkLimits({ segmentBytesMax, indexBytesMax, recordBytesMax, initialOffset = 0n }) {
   checkOffset(initialOffset);
@@ -59,13 +62,14 @@ export function checkName(name, what) {
  * @param {unknown} options
  * @param {string} what the name of the call, for the error message
  * @param {readonly string[]} names the known options
+ * @param {string} [advice] is added to the message
  */
-export function checkOptions(options, what, names) {
+export function checkOptions(options, what, names, advice = "") {
   if (typeof options !== "object" || options === null) {
-    throw invalid(`the options of ${what} must be an object, not ${show(options)}`);
+    throw invalid(`the options of ${what} must be an object, not ${show(options)}${advice}`);
   }
   for (const name in options) {
-    if (!names.includes(name)) throw invalid(`${what} has no option ${show(name)}; the options are ${names.join(", ")}`);
+    if (!names.includes(name)) throw invalid(`${what} has no option ${show(name)}; the options are ${names.join(", ")}${advice}`);
   }
 }
 
@@ -84,6 +88,18 @@ export function checkSignal(signal) {
   if (signal !== undefined && !(typeof signal?.aborted === "boolean" && typeof signal.addEventListener === "function")) {
     throw invalid(`${show(signal)} is not an AbortSignal; give the signal of an AbortController`);
   }
+}
+
+/**
+ * Warns if a method that returns a generator gets a callback. A generator checks its arguments only when it is
+ * iterated, so such a call would silently do nothing.
+ *
+ * @param {string} method
+ * @param {unknown[]} args
+ */
+export function warnOfCallback(method, args) {
+  if (!args.some((given) => typeof given === "function")) return;
+  console.warn(`proglog: log.${method} takes no callback, and will not call this one; write \`for await (const record of log.${method}()) { … }\``);
 }
 
 /**

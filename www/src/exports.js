@@ -83,7 +83,7 @@ export function openHandle(exports, name, options) {
   const flags = (checkDurability(durability) - 1) << 1;
   const limits = /** @type {const} */ ([BigInt(segmentBytesMax), BigInt(indexBytesMax), BigInt(recordBytesMax)]);
   const handle = withBytes(exports, toBytes(name), (pointer, length) =>
-    exports.open(pointer, length, flags, ...limits, initialOffset),
+    exports.open(pointer, length, flags, ...limits, BigInt(initialOffset)),
   );
   return check(exports, handle);
 }

@@ -11,6 +11,7 @@ import { checkSupport } from "./support.js";
 import { once } from "./workers.js";
 
 export { ProglogError };
+export { json } from "./json.js";
 
 /** @typedef {import("./base.js").LogRecord} LogRecord */
 /** @typedef {import("./base.js").NewRecord} NewRecord */
@@ -33,7 +34,7 @@ const NAME_BYTES_MAX = 200;
  * @property {number} [segmentBytesMax] a segment is sealed once its store has this many bytes
  * @property {number} [indexBytesMax]
  * @property {number} [recordBytesMax]
- * @property {bigint} [initialOffset] the first offset of a new log
+ * @property {bigint | number} [initialOffset] the first offset of a new log
  * @property {boolean} [persist] asks the browser not to delete this site's data when the disk gets full; the browser
  *   may ask the user
  * @property {string | URL} [wasmUrl] the URL of `proglog/proglog.wasm`, if it is not beside the package's JavaScript

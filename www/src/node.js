@@ -15,6 +15,7 @@ import { OpenLog } from "./open_log.js";
 import { Slots } from "./waiting.js";
 
 export { ProglogError };
+export { json } from "./json.js";
 
 /** @typedef {import("./base.js").LogRecord} LogRecord */
 /** @typedef {import("./base.js").NewRecord} NewRecord */
@@ -33,7 +34,7 @@ export { ProglogError };
  * @property {number} [segmentBytesMax] a segment is sealed once its store has this many bytes
  * @property {number} [indexBytesMax]
  * @property {number} [recordBytesMax]
- * @property {bigint} [initialOffset] the first offset of a new log
+ * @property {bigint | number} [initialOffset] the first offset of a new log
  * @property {boolean} [lock] whether to lock the directory against other writers; true by default. Use false only if
  *   nothing else writes to it
  * @property {string | URL} [wasmUrl] the path or the file: URL of `proglog/proglog_wasi.wasm`, if it is not in the

@@ -7,7 +7,7 @@ import { join } from "node:path";
 import { after, test } from "node:test";
 
 import { decodeFrame } from "../frame.js";
-import { Log } from "../src/node.js";
+import { Log, json } from "../src/node.js";
 import { openHandle, unpack, withBytes } from "../src/exports.js";
 import { GUEST_PATH, Wasi } from "../src/node/wasi.js";
 import { Scratch } from "./program.js";
@@ -184,4 +184,52 @@ test("the module's exports refuse invalid arguments, and go on working", async (
   const appended = decodeFrame(unpack(exports, read(log, 1n)));
   assert.deepEqual([appended.offset, Buffer.from(appended.value), appended.timestampMs], [1n, value, 7]);
   wasi.end();
+});
+
+test("each call that takes an offset takes a number too", async (t) => {
+  const log = await Log.open(join(scratch.path, "numbers"), { initialOffset: 5 });
+  t.after(() => log.close());
+  assert.deepEqual(await log.appendBatch(["a", "b", "c", "d"], { expectedNextOffset: 5 }), [5n, 6n, 7n, 8n]);
+  await assert.rejects(log.append("e", { expectedNextOffset: 0 }), { kind: "Conflict" });
+  assert.equal((await log.read(5))?.offset, 5n);
+  assert.equal(await log.read(Number.MAX_SAFE_INTEGER), undefined);
+  assert.deepEqual(await log.locate(6), await log.locate(6n));
+  const scanned = [];
+  for await (const { offset } of log.scan({ from: 6, to: 8 })) scanned.push(offset);
+  assert.deepEqual(scanned, [6n, 7n]);
+  await log.truncateBefore(0);
+  await log.redact(6);
+  await log.truncateAfter(7);
+  assert.deepEqual((await log.readBatch(5)).map(({ offset }) => offset), [5n, 7n]);
+  const waiting = log.subscribe({ from: 8 }).next();
+  await log.append("new");
+  assert.equal((await waiting).value?.offset, 8n);
+});
+
+test("an object is refused with advice about JSON, and `json` parses a value", async (t) => {
+  const log = await Log.open(join(scratch.path, "json"));
+  t.after(() => log.close());
+  for (const value of /** @type {any[]} */ ([{ a: 1 }, [1], 5])) {
+    for (const append of [() => log.append(value), () => log.appendBatch([value]), () => log.appendBatch([{ value }])]) {
+      await assert.rejects(append, { kind: "InvalidArgument", message: /JSON\.stringify/ });
+    }
+  }
+  await log.appendBatch([JSON.stringify({ a: "ä" }), "", "text", Uint8Array.of(34, 255, 34)]);
+  assert.deepEqual([json(await log.read(0)), json(await log.read(1)), json(await log.read(9))], [{ a: "ä" }, undefined, undefined]);
+  for (const record of await log.readBatch(2)) assert.throws(() => json(record), { kind: "InvalidArgument", message: /^record \d is not JSON/ });
+  for (const other of /** @type {any[]} */ ([null, "{}", log.read(0)])) assert.throws(() => json(other), { message: /give the whole record/ });
+});
+
+test("a callback for a scan or a subscription causes a warning at once", async (t) => {
+  const log = /** @type {any} */ (await Log.open(join(scratch.path, "callback")));
+  t.after(() => log.close());
+  const { mock } = t.mock.method(console, "warn", () => {});
+  for (const how of ["scan", "subscribe"]) {
+    mock.resetCalls();
+    log[how]({ from: 0 });
+    const refused = log[how](() => {});
+    log[how]({ from: 0 }, () => {});
+    assert.deepEqual(mock.calls.map(({ arguments: [text] }) => /for await/.test(text)), [true, true]);
+    await assert.rejects(refused.next(), { kind: "InvalidArgument" });
+  }
 });

@@ -192,7 +192,7 @@ test("in Node.js: a directory that the program opens", async () => {
 });
 
 test("what the manual shows can be done, and is as large as it says", async () => {
-  assert.equal(SHOWN.length, 22);
+  assert.equal(SHOWN.length, 24);
   const [start = "", more = "", node = ""] = SHOWN;
   const app = newApp("shown", `${start}\nglobalThis.outcome = \`\${offset} \${record.key.length} \${log.nextOffset}\`;`);
   await bundle(app, ["main.js"]);
@@ -246,7 +246,7 @@ test("a TypeScript program that uses it compiles, and one that does not as it sh
   const app = newApp("types", "");
   writeFileSync(
     join(app, "browser.ts"),
-    `import { Log, ProglogError, type LogRecord, type Options } from "proglog";
+    `import { Log, ProglogError, json, type LogRecord, type Options } from "proglog";
 import { Log as InlineLog } from "proglog/inline";
 import { Replica, type Change } from "proglog/replica";
 import "proglog/worker";
@@ -273,8 +273,12 @@ try {
 }
 // @ts-expect-error a value is bytes or text
 await log.append(5);
-// @ts-expect-error an offset is a bigint
-await log.read(5);
+// @ts-expect-error an offset is a bigint or a number
+await log.read("5");
+// @ts-expect-error a subscription takes no callback
+log.subscribe({}, console.log);
+log.subscribe({ from: 5, onTruncate: (nextOffset) => nextOffset + 1n });
+console.log(json<{ item: string }>(await log.read(5))?.item.length);
 // @ts-expect-error there is no such durability
 await Log.open("orders", { durability: "fsync" });
 // @ts-expect-error there is no such kind

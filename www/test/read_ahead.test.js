@@ -42,6 +42,60 @@ for (const [name, remove, ...expected] of REMOVALS) {
   });
 }
 
+/** The number of records in a long log. About 25 of them fill a batch. */
+const LONG = 120;
+
+/**
+ * Opens a long log, and reads until the third batch has been requested early. Returns the offset that it begins at.
+ *
+ * @param {import("node:test").TestContext} t
+ * @param {"scan" | "subscribe"} how
+ */
+async function openLong(t, how) {
+  const log = await Log.open(join(scratch.path, t.name), { lock: false });
+  t.after(() => log.close());
+  await log.appendBatch(Array.from({ length: LONG }, () => "x".repeat(10_000)));
+  const { mock } = t.mock.method(OpenLog.prototype, "readBatch");
+  const reader = log[how]();
+  let offset;
+  while (mock.callCount() < 3) {
+    offset = (await reader.next()).value?.offset ?? assert.fail();
+    await log.sync();
+  }
+  const early = mock.calls[2]?.arguments[0] ?? assert.fail();
+  assert.ok(early > Number(offset) + 2);
+  /** Returns the offsets of the remaining records, up to the last one that was appended above. */
+  const rest = async () => {
+    const offsets = [];
+    for await (const record of reader) if (offsets.push(record.offset) && record.offset === BigInt(LONG - 1)) break;
+    return offsets;
+  };
+  const expected = Array.from({ length: LONG }, (_, n) => BigInt(n)).slice(Number(offset) + 1);
+  return { log, mock, reader, early, rest, expected };
+}
+
+for (const how of /** @type {const} */ (["scan", "subscribe"])) {
+  test(`a long ${how} reads each batch once`, async (t) => {
+    const { mock, rest, expected } = await openLong(t, how);
+    assert.deepEqual(await rest(), expected);
+    assert.equal(mock.callCount(), 5);
+  });
+
+  test(`${how} drops an early batch after a removal`, async (t) => {
+    const { log, reader, early, rest, expected } = await openLong(t, how);
+    while ((await reader.next()).value?.offset !== early - 1n);
+    await log.redact(early + 1n);
+    assert.deepEqual(await rest(), expected.filter((offset) => offset >= early && offset !== early + 1n));
+  });
+
+  test(`${how} repeats an early read that has failed`, async (t) => {
+    const { mock, rest, expected } = await openLong(t, how);
+    mock.mockImplementationOnce(() => assert.fail("the disk has failed"));
+    assert.deepEqual(await rest(), expected);
+    assert.equal(mock.callCount(), 6);
+  });
+}
+
 /**
  * Opens a log of five records. `remove` runs just before its second read, as a call of another tab could.
  *
@@ -105,6 +159,54 @@ browser.test("a leader tells a tab that only scans of a redaction", async () => 
       return Number((await scan.next()).value?.offset);
     });
     assert.equal(offset, 2);
+  } finally {
+    await site.stop();
+  }
+});
+
+test("`onTruncate` runs before the next record, and only if the subscription has passed a removed one", async (t) => {
+  const log = await Log.open(join(scratch.path, "onTruncate"), { lock: false });
+  t.after(() => log.close());
+  await log.appendBatch(["a", "b", "c", "d"]);
+  /** @type {unknown[]} */
+  const seen = [];
+  // The callback can call the log.
+  const subscription = log.subscribe({ onTruncate: (nextOffset) => log.sync().then(() => seen.push(nextOffset)) });
+  const next = async () => seen.push(`${Buffer.from((await subscription.next()).value?.value ?? [])}`);
+  await next();
+  await next();
+  await log.truncateAfter(2);
+  await next();
+  await log.truncateAfter(1);
+  await log.truncateAfter(0);
+  await log.appendBatch(["e", "f", "g"]);
+  await next();
+  assert.deepEqual(seen, ["a", "b", "c", 1n, "e"]);
+
+  const failing = log.subscribe({ onTruncate: () => assert.fail("the view has failed") });
+  await failing.next();
+  await log.reset();
+  await assert.rejects(failing.next(), /the view has failed/);
+});
+
+browser.test("a waiting subscription learns of a reset in another tab", async () => {
+  const site = await Site.start();
+  try {
+    const page = await site.newPage();
+    const seen = await page.evaluate(async () => {
+      const [leader, follower] = [await proglog.Log.open("view"), await proglog.Log.open("view")];
+      await leader.append('"old"');
+      /** @type {string[]} */
+      const seen = [];
+      // Nothing is appended until the callback has run.
+      const onTruncate = (/** @type {bigint} */ nextOffset) => seen.push(`from ${nextOffset}`) && leader.append('"new"');
+      for await (const record of follower.subscribe({ from: 0, onTruncate })) {
+        if (seen.push(proglog.json(record) ?? "") > 1) break;
+        void leader.reset();
+      }
+      return seen;
+    });
+    assert.deepEqual(seen, ["old", "from 0", "new"]);
   } finally {
     await site.stop();
   }

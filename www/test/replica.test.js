@@ -13,6 +13,7 @@ import { homeOf, openStorage } from "../src/node/hub.js";
 import { Device, Replica } from "../src/node/replica.js";
 import { Hub } from "../src/replica/hub.js";
 import { nameOf } from "../src/replica/options.js";
+import { Codec } from "../src/replica/entries.js";
 import { encode, recordsIn } from "../src/replica/records.js";
 import { PROGRAM } from "./program.js";
 import { admin, ask, backUp, createAgain, damage, disconnect, filesWith, hasRecords, intercept, messages, open, restore } from "./replicas.js";
@@ -122,6 +123,10 @@ test("its decoder agrees with that of the log", () => {
   const frames = encodeBatch(records, 0);
   const fields = (/** @type {any} */ { value, key, headers, timestampMs }) => [value, key && `${Buffer.from(key)}`, headers, timestampMs];
   assert.deepEqual(recordsIn(frames).map(fields).map((all) => all.slice(0, 3)), decodeFrames(frames).map(fields).map((all) => all.slice(0, 3)));
+});
+
+test("a replica of text refuses an object with advice about JSON", () => {
+  assert.throws(() => new Codec("text/plain").draft({ value: { a: 1 } }, "id"), { kind: "InvalidArgument", message: /application\/json/ });
 });
 
 test("a replica that an earlier version has stored for a name with `..` can be removed", async () => {

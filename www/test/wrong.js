@@ -2,7 +2,7 @@
 
 /** @typedef {typeof import("../src/index.js")} Proglog */
 
-const OFFSETS = [undefined, null, -1n, 2n ** 63n, 2n ** 64n, 1, "1", NaN, Symbol("1"), {}, Object.create(null)];
+const OFFSETS = [undefined, null, -1n, 2n ** 63n, 2n ** 64n, -1, 1.5, 2 ** 53, Infinity, "1", NaN, Symbol("1"), {}, Object.create(null)];
 const VALUES = [undefined, null, 3, {}, [1, 2, 300], new ArrayBuffer(3), Uint16Array.of(1, 300), Symbol("x"), () => 1, 5n,
   new String("ab"), { length: 5 }, { length: 1e12 }, true, "\ud83d", "a\udc00b"];
 const OPTIONS = [null, 3, "synced"];
@@ -74,6 +74,7 @@ export async function wrongCalls({ Log, ProglogError }, name) {
     calls.push([`subscribe until ${show(signal)}`, () => log.subscribe({ from: "end", signal }).next()]);
     wrong("syncTo", "http://127.0.0.1:1/", { signal });
   }
+  for (const onTruncate of [null, 5, {}]) calls.push([`subscribe with ${show(onTruncate)}`, () => log.subscribe({ onTruncate }).next()]);
   for (const url of [undefined, null, 3, "", "ftp://127.0.0.1/", "file:///x", "http://name:password@127.0.0.1:1/", "http://["]) {
     // In a page, an empty URL is valid: it means the page's own URL.
     if (url !== "" || !globalThis.location) wrong("syncTo", url);

@@ -61,7 +61,11 @@ export class Codec {
     if (headers.some(({ name }) => RESERVED.test(name))) throw invalid("a header has a reserved name; give another");
     const encoded = kind === "JSON" ? JSON.stringify(value) : value;
     const isValid = (kind === "a Uint8Array" ? isBytes(encoded) : typeof encoded === "string") && encoded.length > 0;
-    if (!isValid && (value !== undefined || !key)) throw invalid(`a value must be ${kind}, and not empty; to delete a key, call \`delete\``);
+    if (!isValid && (value !== undefined || !key)) {
+      const isOfOtherType = kind !== "JSON" && value !== undefined && typeof value !== "string" && !isBytes(value);
+      const advice = isOfOtherType ? 'to store JSON, use a stream of the type "application/json"' : "to delete a key, call `delete`";
+      throw invalid(`a value must be ${kind}, and not empty; ${advice}`);
+    }
     if (kind === "JSON" && isValid) checkJson(value, encoded);
     // A draft may be posted to the worker, which fails for the Proxies of a framework's state.
     const plainHeaders = Array.from(headers, ({ name, value }) => ({ name, value }));
