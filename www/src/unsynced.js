@@ -14,7 +14,11 @@ const SAMPLE_BYTES = 64;
 export class Unsynced {
   #name;
   #read;
-  /** @type {{ writer: string, offset: bigint, fingerprint: string } | undefined} */
+  /**
+   * `isCounted` is false if the leader's offsets do not include the record, because its module has trapped.
+   *
+   * @type {{ writer: string, offset: bigint, isCounted: boolean, fingerprint: string } | undefined}
+   */
   #last;
   /** Resolves when all checks so far are over. @type {Promise<unknown>} */
   #checked = Promise.resolve();
@@ -49,7 +53,7 @@ export class Unsynced {
     });
     // A batch survives as a whole, so its first record stands for it.
     const [record] = last < 0 ? [] : decodeEntries(/** @type {typeof appends[0]} */ (appends[last]).entries);
-    if (record) this.#last = { writer: writerOf(leader, offsets), offset: highest, fingerprint: fingerprintOf(record) };
+    if (record) this.#last = { writer: writerOf(leader, offsets), offset: highest, isCounted: highest < offsets.nextOffset, fingerprint: fingerprintOf(record) };
   }
 
   /**
@@ -63,7 +67,8 @@ export class Unsynced {
     const last = this.#last;
     if (!last || !offsets) return;
     const isSameWriter = last.writer === writerOf(leader, offsets);
-    if (isSameWriter && offsets.durableOffset <= last.offset && last.offset < offsets.nextOffset) return;
+    const isRemoved = last.isCounted && offsets.nextOffset <= last.offset;
+    if (isSameWriter && offsets.durableOffset <= last.offset && !isRemoved) return;
     // With the same writer, the record is durable, or a truncation has removed it and written the rest to the files.
     this.#last = undefined;
     if (!isSameWriter) this.#checked = Promise.all([this.#checked, this.#check(last.offset, last.fingerprint, offsets)]);

@@ -97,6 +97,18 @@ test("a trap fails its call, and both tabs of the log continue", LIMIT, async ()
   for (const page of [first, second]) assert.equal(await outcome(page, "log.close()"), "ok");
 });
 
+test("a sync reports a buffered record that was acknowledged together with a trap", LIMIT, async () => {
+  const page = await site.newPage();
+  // Repeat the offsets of each answer, as if another call had been answered before the worker ended.
+  const twice = "const post = postMessage; self.postMessage = (said, options) => (post(said, options), said.result && post({ offsets: said.offsets }));";
+  await open(page, "trapped draft", `{ workerUrl: ${workerUrlWith(TRAP + twice, "/src/worker.js")} }`);
+  const appends = "Promise.allSettled([log.append('draft', { durability: 'buffered' }), log.append('trap')])";
+  assert.deepEqual(await run(page, `(await ${appends}).map(({ status }) => status)`), ["fulfilled", "rejected"]);
+  await run(page, "log.append('after').catch(() => log.append('after'))");
+  assert.deepEqual(await valuesIn(page), ["after"]);
+  assert.match(await outcome(page, "log.sync()"), /^Gap: .*were lost/);
+});
+
 test("a trap fails a replica's call, and the replica continues", LIMIT, async () => {
   const page = await site.newPage();
   const options = `{ online: false, workerUrl: ${workerUrlWith(TRAP, "/src/replica/worker.js")} }`;
