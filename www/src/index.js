@@ -4,14 +4,14 @@
 import { LogBase } from "./base.js";
 import { LOG_OPTIONS, checkArchive, checkDurability, checkLimits, checkName, checkOptions, invalid } from "./check.js";
 import { ProglogError } from "./error.js";
+import { json } from "./json.js";
 import { keptKeys } from "./kept.js";
 import { openTab, workerOf } from "./open_tab.js";
 import { spawn } from "./spawn.js";
 import { checkSupport } from "./support.js";
 import { once } from "./workers.js";
 
-export { ProglogError };
-export { json } from "./json.js";
+export { ProglogError, json };
 
 /** @typedef {import("./base.js").LogRecord} LogRecord */
 /** @typedef {import("./base.js").NewRecord} NewRecord */
