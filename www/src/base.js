@@ -265,7 +265,7 @@ export class LogBase {
     checkOptions(range, "a scan", ["from", "to"]);
     const to = range.to === undefined ? undefined : checkOffset(range.to);
     const from = range.from ?? undefined;
-    const ahead = new ReadAhead(this.#calls, this.#queue);
+    const ahead = new ReadAhead(this.#calls, this.#queue, () => this.#closed !== undefined);
     let next = from === undefined ? undefined : checkOffset(from);
     // Only a start that the caller has chosen can be out of range.
     let [hasBegun, isStale] = [next === undefined, false];
@@ -316,7 +316,7 @@ export class LogBase {
     const given = options.from ?? undefined;
     const from = given === undefined || given === "end" ? given : checkOffset(given);
     const { ends } = this.#calls;
-    const ahead = new ReadAhead(this.#calls, this.#queue);
+    const ahead = new ReadAhead(this.#calls, this.#queue, () => this.#closed !== undefined);
     let next = 0n;
     /** How many of `ends` were applied to `next`, once the subscription has begun. @type {number | undefined} */
     let seen;

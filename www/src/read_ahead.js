@@ -13,6 +13,7 @@ export const NO_RECORDS = new FrameReader(new Uint8Array());
 export class ReadAhead {
   #calls;
   #queue;
+  #isClosed;
   /** The bytes read since the start or the last removal. */
   #bytes = 0;
   /**
@@ -25,10 +26,12 @@ export class ReadAhead {
   /**
    * @param {import("./base.js").Calls} calls
    * @param {import("./queue.js").Queue} queue
+   * @param {() => boolean} isClosed
    */
-  constructor(calls, queue) {
+  constructor(calls, queue, isClosed) {
     this.#calls = calls;
     this.#queue = queue;
+    this.#isClosed = isClosed;
   }
 
   /**
@@ -43,7 +46,7 @@ export class ReadAhead {
   async read(call, from, isStale, isOvertaken) {
     const early = this.#early;
     this.#early = undefined;
-    let frames = early?.from === from ? await early.frames : undefined;
+    let frames = early?.from === from && !this.#isClosed() ? await early.frames : undefined;
     try {
       // An early batch without records would hide those that were appended after it was read.
       const isValid = frames && early?.revision === this.#calls.revision && new FrameReader(frames).next();

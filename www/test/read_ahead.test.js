@@ -88,6 +88,13 @@ for (const how of /** @type {const} */ (["scan", "subscribe"])) {
     assert.deepEqual(await rest(), expected.filter((offset) => offset >= early && offset !== early + 1n));
   });
 
+  test(`${how} drops an early batch when the log is closed`, async (t) => {
+    const { log, reader, early } = await openLong(t, how);
+    while ((await reader.next()).value?.offset !== early - 1n);
+    await log.close();
+    await assert.rejects(reader.next(), { kind: "Closed" });
+  });
+
   test(`${how} repeats an early read that has failed`, async (t) => {
     const { mock, rest, expected } = await openLong(t, how);
     mock.mockImplementationOnce(() => assert.fail("the disk has failed"));
