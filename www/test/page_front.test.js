@@ -140,6 +140,12 @@ test("each view loads only its own files, compressed, and opening it writes noth
   const module = ["/dist/proglog.js", "/dist/proglog_bg.wasm"];
   // Routing turns off the browser's cache, so that each visit is a first one.
   await context.route("**/nothing", (route) => route.abort());
+  // The first view's log starts a spare worker a second after it has opened. Put that off, so that no view counts its files.
+  await context.addInitScript(() => {
+    const { setTimeout } = window;
+    const later = (/** @type {() => void} */ run, ms = 0, /** @type {unknown[]} */ ...args) => setTimeout(run, ms < 1000 ? ms : 600_000, ...args);
+    if (!location.hash) Object.assign(window, { setTimeout: later });
+  });
   for (const { hash, ready, own, bytesMax } of [
     { hash: "", ready: "files open in this tab", own: ["/page/disk.js", "/src/worker.js", ...module], bytesMax: 320_000 },
     { hash: "#/streams", ready: "Name begins with", own: ["/page/streams.js", "/streams.css"], bytesMax: 66_000 },
@@ -149,8 +155,6 @@ test("each view loads only its own files, compressed, and opening it writes noth
     await (await newTab(hash)).getByText(ready).waitFor();
     assert.deepEqual([traffic.files.sort(), traffic.writes], [[...shared, ...own].sort(), 0]);
     assert.ok(traffic.bytes <= bytesMax, `/${hash} loads ${traffic.bytes} bytes`);
-    // Close the tab before its log loads a spare worker, which would count for the next view.
-    await page.close();
   }
   traffic.files = [];
   await button("Start the demo").click();
