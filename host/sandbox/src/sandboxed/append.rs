@@ -1,6 +1,6 @@
 //! The methods that append records and make them durable.
 
-use std::ops::Range;
+use std::{ops::Range, path::Path};
 
 use proglog::{
     AppendOptions, Appending, Frames, GapCause, NewRecord, Offset, ProducerLast, Result,
@@ -190,7 +190,7 @@ impl Log {
     ) -> Result<Range<Offset>> {
         let appended = self.shared().append(|log| {
             log.append(records, how).map_err(|e| match e.kind() {
-                ErrorKind::TooLarge => too_large(records, log).unwrap_or(e),
+                ErrorKind::TooLarge => too_large(records, log, &e).unwrap_or(e),
                 _ => e,
             })
         });
@@ -241,7 +241,22 @@ impl Log {
 
 /// Returns the log's own error for records above its limits, which may be too large to even reach the module.
 #[cold]
-fn too_large(records: &[NewRecord<'_>], log: &GuestLog) -> Option<crate::Error> {
+fn too_large(
+    records: &[NewRecord<'_>],
+    log: &GuestLog,
+    refusal: &crate::Error,
+) -> Option<crate::Error> {
+    // The module's own count is exact, because it includes the fields that an append adds.
+    let refusal = refusal.clone().into_log_error(Path::new(""));
+    if matches!(
+        refusal,
+        proglog::Error::TooLarge {
+            what: "a record",
+            ..
+        }
+    ) {
+        return None;
+    }
     let next = log.call(Guest::end).ok()?;
     Some(
         Drafts::new(records, next, &log.runner.options)
