@@ -292,7 +292,11 @@ export class Leader {
       await this.#close(log, post, id);
       return [];
     }
+    const { revision } = log.offsets;
     const succeed = (/** @type {unknown} */ result) => {
+      // Tell the other tabs of a removal first. The caller may end this worker as soon as it has the answer, and they would
+      // then take their removed records for lost.
+      if (log.offsets.revision !== revision) this.#tell([post], true);
       post({ id, result, offsets: log.offsets }, result instanceof Uint8Array ? [result.buffer] : []);
     };
     const fail = async (/** @type {unknown} */ error) => {

@@ -482,7 +482,10 @@ test("a sync succeeds after a change of leader if the records were kept, or remo
   for (const [n, change] of changes.entries()) {
     for (const page of [leader, follower]) await open(page, `not lost ${n}`);
     for (const page of [leader, follower, follower]) await run(page, APPEND_BUFFERED);
-    await run(leader, `{ await log.recoveryReport(); await ${change}; worker.terminate(); }`);
+    await run(leader, `{ await log.recoveryReport(); await ${change}; }`);
+    // The follower makes no call. A browser may drop the messages of a worker that ends, so wait for the leader's notice.
+    await run(follower, `{ while (log.nextOffset !== ${[3, 0, 2, 3, 3][n]}n) await new Promise((resolve) => setTimeout(resolve, 10)); }`);
+    await run(leader, "worker.terminate()");
     assert.deepEqual(await outcomes(follower, "log.sync()"), ["done"], change);
     assert.equal((await values(follower)).length, [3, 0, 2, 2, 3][n], change);
   }
