@@ -115,7 +115,7 @@ export class ExportedLog {
 
   /** @param {bigint} offset */
   redact(offset) {
-    this.#number("redact", offset);
+    return Number(this.#number("redact", offset)) === 1;
   }
 
   /** @param {bigint} timestampMs */

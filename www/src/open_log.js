@@ -216,7 +216,7 @@ export class OpenLog {
     this.#revision = Math.random();
     return this.#change(() => {
       try {
-        this.#log.redact(offset);
+        return this.#log.redact(offset);
       } finally {
         // Erase even after a "Gap" error: an earlier attempt may have removed the record but failed to erase it.
         this.#files.directory.erase();

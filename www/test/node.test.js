@@ -900,3 +900,15 @@ function readDirectory(directory) {
   const names = readdirSync(directory).filter((name) => !IS_WINDOWS || name !== "proglog.lock").sort();
   return Object.fromEntries(names.map((name) => [name, readFileSync(join(directory, name)).toString("hex")]));
 }
+
+test("a redaction says whether a copy of the record may be left", async () => {
+  const directory = join(scratch.path, "summarized");
+  const log = await Log.open(directory);
+  await log.appendBatch(["a", "b"]);
+  writeFileSync(join(directory, "summary"), '{"version":1,"id":7,"offset":1,"bytes":1,"sha256":""}\na');
+  assert.deepEqual([await log.redact(0n), await log.redact(1n)], [true, false]);
+  /** Earlier versions returned nothing, and such code must still pass the type check. @returns {Promise<void>} */
+  const redactLast = async () => log.redact(await log.append("c"));
+  await redactLast();
+  await log.close();
+});

@@ -212,3 +212,23 @@ fn a_truncation_says_when_the_summary_goes() {
     assert!(said.contains(r#""summary":true"#), "{said}");
     assert!(!site.file("s", "summary").exists());
 }
+
+#[test]
+fn the_librarys_redaction_reports_a_summary_that_may_have_the_record() {
+    let mut site = Site::new("native", &[]);
+    site.create("a", &[], "[0,1,2,3,4,5]");
+    summarize(&site, "a", 4, "&without=1", "the state");
+    site.stop();
+    for (kind, offsets) in [
+        (EngineKind::Native, [0, 1, 4]),
+        (EngineKind::Wasm, [2, 3, 5]),
+    ] {
+        let home = Home::directory(kind, site.file("a", ""));
+        let log = home.open(Mode::Write, Options::new()).unwrap();
+        for offset in offsets {
+            let is_left = log.redact(proglog::Offset(offset)).unwrap();
+            assert_eq!(is_left, offset < 4 && offset != 1, "{offset}");
+        }
+        log.close().unwrap();
+    }
+}

@@ -16,13 +16,14 @@ impl<B: Backend> Log<B> {
     /// contains its bytes, and a [gap](crate::Gap) with the cause [`GapCause::Redacted`] takes its place. The removal
     /// is atomic, and durable when this returns.
     ///
-    /// Returns `true` if the record's store file was hard-linked elsewhere, as by a [snapshot](Log::snapshot). That
-    /// copy still has the record, so redact it there too. The bytes may also remain on disk until their blocks are
+    /// Returns `true` if a copy of the record may be left. That is so if its store file was hard-linked elsewhere, as by a
+    /// [snapshot](Log::snapshot); redact it there too. The bytes may also remain on disk until their blocks are
     /// reused. If another thread truncates the record meanwhile, the result says nothing about copies.
     ///
     /// The files `*.store.damaged-N` that a repair has kept are neither changed nor reported. Delete them yourself.
     ///
-    /// For a server's stream, use `proglog redact`, which also withdraws a summary that may contain the record.
+    /// The result is also `true` if the log is a server's stream whose summary may contain the record. Use `proglog redact`
+    /// there, which withdraws that summary.
     ///
     /// This rewrites the record's segment, and temporarily needs disk space for a copy of it. Without that space it
     /// fails, says how much it needs, and leaves a working log. If the record is in the active segment, a new one is
@@ -94,13 +95,38 @@ impl<B: Backend> Log<B> {
                 && let Some(removed) = shared.rewriter.rewrite(&entry, &mut should_remove).await?
             {
                 shared.scheduler.catch_up()?;
-                return Ok(is_shared || removed.was_shared);
+                return Ok(is_shared || removed.was_shared || self.is_in_summary(offset));
             }
             // A concurrent truncation cancels the rewrite. Retry if the record survived the truncation.
             if self.was_truncated(offset, truncations)? {
                 return Ok(is_shared);
             }
         }
+    }
+
+    /// Returns whether a server keeps a summary beside the log that may contain the record at `offset`.
+    fn is_in_summary(&self, offset: Offset) -> bool {
+        if cfg!(target_os = "unknown") {
+            return false;
+        }
+        // The file begins with a line of JSON, which has the summary's end and any record that it leaves out.
+        let mut start = [0; 256];
+        let file = self
+            .shared
+            .directory
+            .backend()
+            .open("summary", Access::Read);
+        let bytes = file.and_then(|it| it.read_at(&mut start, 0)).unwrap_or(0);
+        let line = start[..bytes]
+            .split(|&it| it == b'\n')
+            .next()
+            .unwrap_or_default();
+        let member = |name: &[u8]| {
+            let mut members = line.split(|&it| it == b',');
+            let number = members.find_map(|it| it.strip_prefix(name))?;
+            str::from_utf8(number).ok()?.parse().ok().map(Offset)
+        };
+        member(b"\"offset\":") > Some(offset) && member(b"\"without\":") != Some(offset)
     }
 
     /// Returns whether a truncation at either end has removed the record at `offset` since the redaction began.
