@@ -253,7 +253,8 @@ export class LogBase {
    * @param {ScanOptions} [range]
    * @param {never[]} none takes no callback; use `for await`
    * @returns {AsyncGenerator<LogRecord, void, void>}
-   * @throws {ProglogError} at a damaged record
+   * @throws {ProglogError} "Corrupt" at a damaged record. With `from`, "OffsetOutOfRange" if a removal overtakes the scan;
+   *   without it, the scan continues with the remaining records
    */
   scan(range = {}, ...none) {
     warnOfCallback("scan", [range, ...none]);
@@ -267,21 +268,20 @@ export class LogBase {
     const from = range.from ?? undefined;
     const ahead = new ReadAhead(this.#calls, this.#queue, () => this.#closed !== undefined);
     let next = from === undefined ? undefined : checkOffset(from);
-    // Only a start that the caller has chosen can be out of range.
-    let [hasBegun, isStale] = [next === undefined, false];
+    // A caller that has chosen the start must learn of removed records, so only other scans adapt to a truncation.
+    const adapts = from === undefined;
+    let isStale = false;
     while (to === undefined || next === undefined || next < to) {
       const { records, revision } = await this.#queue.read(async (call) => {
-        // A truncation at either end may have overtaken the scan.
-        if (next === undefined || (hasBegun && next < this.lowestOffset)) next = this.lowestOffset;
+        if (next === undefined || (adapts && next < this.lowestOffset)) next = this.lowestOffset;
         const at = next;
-        const isOvertaken = () => hasBegun && (at < this.lowestOffset || at > this.nextOffset);
+        const isOvertaken = () => adapts && (at < this.lowestOffset || at > this.nextOffset);
         const records = isOvertaken() ? NO_RECORDS : await ahead.read(call, at, isStale, isOvertaken);
         return { records, revision: this.#calls.revision };
       });
       if (!records) continue;
       let record = records.next();
       if (!record) return;
-      hasBegun = true;
       for (; record; record = records.next()) {
         if (to !== undefined && record.offset >= to) return;
         yield record;
@@ -410,12 +410,14 @@ export class LogBase {
    * Removes one record for good, for example because it holds personal data. No file of the log has its bytes
    * afterwards. All other records keep their offsets.
    *
+   * @template {boolean | void} [Result=boolean] `void` where the caller's own function returns nothing
    * @param {bigint | number} offset
-   * @returns {Promise<void>}
+   * @returns {Promise<Result>} true if a copy may be left: in a hard-linked snapshot, or in the summary of a server's stream
    */
   async redact(offset) {
     offset = checkOffset(offset);
-    return this.#change("redact", offset);
+    // A leader of version 0.6.0 or earlier returns nothing.
+    return (await this.#change("redact", offset)) ?? false;
   }
 
   /**
@@ -466,8 +468,8 @@ export class LogBase {
 
   /**
    * Removes the oldest segments while the log is larger than `bytesMax`, or while they are older than `ageMaxMs`.
-   * Call it regularly: it also ends the active segment early, so that a later call can remove it. If such a segment has
-   * more than a quarter of `bytesMax`, it stays until newer records fill the limit.
+   * Call it regularly: it also ends the active segment early, so that a later call can remove it. If `bytesMax` is below
+   * the segment size, such a segment with more than a quarter of it stays until newer records fill the limit.
    *
    * @param {Retention} retention
    * @returns {Promise<void>}

@@ -20,15 +20,16 @@ const ROLLED_BYTES_MIN = 4 << 10;
 const OVERSIZED_PART = 1 / 4;
 
 /**
- * Returns the size to which the log may be trimmed now. That is more than `bytesMax` if the limit ends in an oversized
- * segment that was rolled early.
+ * Returns the size to which the log may be trimmed now. That is more than `bytesMax` if the limit is smaller than a
+ * segment, and ends in an oversized one that was rolled early.
  *
  * @param {ExportedLog} log
  * @param {Limits} limits
  * @param {number} bytesMax
  */
 export function bytesToKeep(log, limits, bytesMax) {
-  if (hasSmallSegments(limits, bytesMax)) return bytesMax;
+  // A limit that has room for any segment is strict.
+  if ((limits.segmentBytesMax || SEGMENT_BYTES_MAX) <= bytesMax) return bytesMax;
   let bytes = 0;
   for (const segment of segmentsOf(log).reverse()) {
     const isNewest = bytes === 0;

@@ -28,6 +28,7 @@ const newToken = (/** @type {string} */ name, /** @type {string[]} */ ...rights)
   execFileSync(PROGRAM, ["token", tokens, name, ...rights.flatMap((right) => [`--${right}`, "*"])], { encoding: "utf8" }).trim();
 const admin = newToken("admin", "admin");
 const writer = newToken("writer", "create", "append", "read");
+const viewer = newToken("viewer", "read");
 const ARGS = ["--engine", "native", "--tokens", tokens, "--disk-reserve", "1M", "--record-bytes-max", "200K"];
 /** @type {Server} */
 let server;
@@ -420,6 +421,21 @@ test("Yjs: presence uses the device's token, reports each failure once, and reco
   await becomes(() => /BigInt/.test(`${errors}`), true);
   setName("valid");
   await becomes(seenName, "valid");
+});
+
+test("Yjs: a viewer that may not share its presence has no connection error", async (t) => {
+  const presence = `${server.url}v1/stream/viewed/presence`;
+  const ann = await openDoc("viewed", "ann", { presence });
+  await ann.provider.settled();
+  const { mock } = t.mock.method(globalThis, "fetch");
+  const bob = await openDoc("viewed", "bob", { presence, token: viewer });
+  /** @type {Error[]} */
+  const errors = [];
+  bob.provider.on("connection-error", (error) => errors.push(error));
+  const isRefusedPost = (/** @type {(typeof mock.calls)[0]} */ { arguments: [url, init] }) =>
+    `${url}`.startsWith(`${presence}?`) && new Headers(init?.headers).get("authorization") === `Bearer ${viewer}`;
+  await becomes(() => mock.calls.filter(isRefusedPost).length >= 2, true);
+  assert.deepEqual(errors, []);
 });
 
 test("TanStack DB: the rows and errors are those of a replaced stream, although its records have the same ids", async (t) => {

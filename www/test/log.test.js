@@ -129,6 +129,16 @@ test("an oversized segment that retention has rolled stays until newer records f
   assert.deepEqual(kept, [40, 40, 41, 45, 5]);
 });
 
+test("a limit that has room for a segment holds after each call, however rare the calls are", async () => {
+  const log = await Log.open(join(scratch.path, "rare"), { segmentBytesMax: 100_000 });
+  for (let call = 1; call <= 6; call++) {
+    await log.appendBatch(Array(7).fill(TEN_KB));
+    await log.enforceRetention({ bytesMax: 150_000 });
+    assert.equal(recordsIn(log), Math.min(call, 2) * 7);
+  }
+  await log.close();
+});
+
 test("retention does not spare a segment that was full", async () => {
   for (const [name, limit] of Object.entries({ segmentBytesMax: 45_000, indexBytesMax: 4 * 12 })) {
     const log = await Log.open(join(scratch.path, name), { [name]: limit });

@@ -42,6 +42,18 @@ for (const [name, remove, ...expected] of REMOVALS) {
   });
 }
 
+test("a scan from a given offset fails if a truncation at either end overtakes it", async (t) => {
+  for (const call of /** @type {const} */ (["truncateBefore", "truncateAfter"])) {
+    const log = await Log.open(join(scratch.path, call), { indexBytesMax: 2 * 12, lock: false });
+    t.after(() => log.close());
+    for (const value of "abcde") await log.append(value);
+    const scan = log.scan({ from: 1n });
+    await scan.next();
+    await log[call](call === "truncateBefore" ? 4n : 0n);
+    await assert.rejects(scan.next(), { kind: "OffsetOutOfRange" }, call);
+  }
+});
+
 /** The number of records in a long log. About 25 of them fill a batch. */
 const LONG = 120;
 

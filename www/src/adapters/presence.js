@@ -44,6 +44,7 @@ export class Presence {
   #isPosting = false;
   /** How many posts in a row have failed. Others' states still arrive. */
   #failures = 0;
+  #hasPosted = false;
   /** The kind of the next record to post, if one is due. @type {number | undefined} */
   #due;
 
@@ -143,10 +144,13 @@ export class Presence {
       try {
         await this.#post(kind, this.#awareness.getStates());
         this.#failures = 0;
+        this.#hasPosted = true;
       } catch (error) {
         this.#due ||= kind;
         const isFirst = this.#failures++ === 0;
-        if (isFirst && this.#isLive) attempt(() => this.#onConnectionError(this.#explain(error)));
+        // A viewer with a read-only token is still connected.
+        const isViewer = /** @type {{ status?: number }} */ (error)?.status === 403 && !this.#hasPosted;
+        if (isFirst && this.#isLive && !isViewer) attempt(() => this.#onConnectionError(this.#explain(error)));
       }
       await pause(Math.min(PAUSE_MS * 2 ** this.#failures, PAUSE_MS_MAX), this.#closed.signal);
     }
@@ -182,7 +186,7 @@ export class Presence {
       this.#bearer = undefined;
       if (wasCached) return this.#post(kind, states);
     }
-    if (!ok) throw new Error(`the server answers with ${status}: ${text.slice(0, 200)}`);
+    if (!ok) throw Object.assign(new Error(`the server answers with ${status}: ${text.slice(0, 200)}`), { status });
   }
 
   /** Returns the provider's token, or else the device's, or else "". */
