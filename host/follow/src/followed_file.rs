@@ -298,7 +298,7 @@ impl FollowedFile {
     }
 
     /// Continues at the same position in another file with the marked content.
-    fn switch_to(&mut self, part: OpenPart, is_current: bool) {
+    pub(crate) fn switch_to(&mut self, part: OpenPart, is_current: bool) {
         if is_current {
             self.resolve();
         }

@@ -1,9 +1,10 @@
 //! Reads the followed files in turn, appends their batches, and stores their positions.
 
 mod discovery;
+mod outage;
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     ops::Range,
     path::PathBuf,
     time::{Duration, Instant},
@@ -13,6 +14,7 @@ use proglog::Offset;
 use proglog_engine::{Error, ErrorKind, Result, failed};
 use proglog_server::positions::{FilePosition, FollowerRequest};
 
+use self::outage::HeldFile;
 use crate::{
     context::Context,
     destination::{Destination, Outcome, is_of_file},
@@ -49,6 +51,8 @@ pub(crate) struct Follower<'a> {
     /// The time when the command started, and the files as they were then.
     start_ns: u64,
     at_start: HashMap<PathBuf, Part>,
+    /// The files that were seen while the log could not be reached, by their creation times.
+    held: BTreeMap<(u64, Identity), HeldFile>,
     pub(crate) context: Context,
     stored: StoredPositions,
     /// If `--origin` is given, the positions stored by runs without that option, keyed by path.
@@ -107,6 +111,7 @@ impl<'a> Follower<'a> {
             arguments: arguments.collect::<Result<_>>()?,
             start_ns: now_ns(),
             at_start: HashMap::new(),
+            held: BTreeMap::new(),
             context: Context {
                 format: settings.format()?,
                 quiet: Duration::from_secs(1),

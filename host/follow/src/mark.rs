@@ -159,7 +159,12 @@ impl Mark {
 
     /// Returns whether `part` has the marked inode and creation time. Does not compare content.
     pub(crate) fn is_of(&self, part: &Part) -> bool {
-        (self.inode, self.created_ns) == (part.identity.1, part.created_ns)
+        self.inode == part.identity.1 && (self.created_ns == part.created_ns || self.is_undated())
+    }
+
+    /// Returns whether the marked file's creation time is unknown, as in the marks of static binaries up to 0.6.0.
+    pub(crate) fn is_undated(&self) -> bool {
+        self.inode != 0 && self.created_ns == 0
     }
 
     /// Like [`Mark::is_of`], for the file that is at a path now.
@@ -174,12 +179,17 @@ impl Mark {
 
     /// Returns whether `part` was the current file when the followed path was last read.
     pub(crate) fn was_current(&self, part: &Part) -> bool {
-        part.created_ns == self.current_created_ns
+        part.created_ns == self.current_created_ns || self.is_undated()
     }
 
     /// Returns whether a part was modified after the marked lines were.
     pub(crate) fn precedes(&self, part: &Part) -> bool {
-        (part.modified_ns, part.created_ns) > (self.modified_ns, self.created_ns)
+        let created_ns = if self.is_undated() {
+            0
+        } else {
+            part.created_ns
+        };
+        (part.modified_ns, created_ns) > (self.modified_ns, self.created_ns)
     }
 
     /// Returns whether `head` matches the start of the marked part. Pass at least [`WINDOW_BYTES`], or the whole file.
@@ -233,7 +243,19 @@ pub(crate) fn split_sequence(sequence: u64) -> (u64, u64) {
 
 #[cfg(test)]
 mod tests {
-    use super::{Mark, TEXT_BYTES, hash};
+    use super::{Mark, Part, TEXT_BYTES, hash};
+
+    #[test]
+    fn the_mark_of_an_earlier_static_binary_matches_its_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let dated = |created_ns| Part {
+            created_ns,
+            ..Part::readable_at(file.path()).unwrap()
+        };
+        let [earlier, present] = [0, 5].map(|it| Mark::at_start(Some(&dated(it)), 9));
+        assert!(earlier.is_of(&dated(5)) && earlier.may_precede(&dated(5)));
+        assert!(present.is_of(&dated(5)) && !present.is_of(&dated(6)));
+    }
 
     #[test]
     fn the_stored_form_stays() {

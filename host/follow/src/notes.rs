@@ -53,6 +53,13 @@ pub(crate) fn lost(file: &Path, next: Option<&Path>) -> String {
     )
 }
 
+pub(crate) fn gone_in_outage(file: &Path) -> String {
+    format!(
+        "{} was removed or replaced while the log could not be reached; unless it was rotated, its lines are missing",
+        file.display()
+    )
+}
+
 pub(crate) fn lost_between(last: &Path, next: &Path) -> String {
     format!(
         "no part was found between {} and {}; if there was one, its lines are missing",

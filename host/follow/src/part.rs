@@ -53,7 +53,7 @@ impl Part {
                 identity: identity(&found),
                 bytes: found.len(),
                 modified_ns: nanoseconds(found.modified()?),
-                created_ns: found.created().map_or(0, nanoseconds),
+                created_ns: system::created(path, &found).map_or(0, nanoseconds),
                 changed_ns: changed_ns(&found),
                 rotation: None,
             })),

@@ -11,13 +11,16 @@ use proglog_server::metadata::is_metadata_name;
 use crate::{
     name::hash,
     part::{identity, nanoseconds},
+    system::created,
 };
 
 /// Returns an id of the directory of `path` that survives renames: a hash of its inode and creation time. Returns 0 if
 /// the creation time is unknown, because the inode alone may be reused.
 pub(crate) fn directory_of(path: &Path) -> u64 {
-    let found = path.parent().and_then(|it| fs::metadata(it).ok());
-    let fields = found.and_then(|it| Some([identity(&it).1, nanoseconds(it.created().ok()?)]));
+    let fields = path.parent().and_then(|directory| {
+        let found = fs::metadata(directory).ok()?;
+        Some([identity(&found).1, nanoseconds(created(directory, &found)?)])
+    });
     fields.map_or(0, |it| hash(it.map(u64::to_be_bytes).as_flattened()))
 }
 

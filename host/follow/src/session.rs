@@ -63,8 +63,9 @@ impl<'a> Session<'a> {
         stored.and(to.log.close().map_err(C::Error::from))
     }
 
-    /// Sleeps for a time, or until the [`Waker`] is dropped.
-    pub fn sleep(&self, time: Duration) {
+    /// Opens any new files, and then sleeps for a time, or until the [`Waker`] is dropped. Call this between failed runs.
+    pub fn sleep(&mut self, time: Duration) {
+        self.follower.hold_new_files();
         self.watcher.sleep(time);
     }
 

@@ -144,9 +144,8 @@ impl StoredPositions {
             .filter_map(|(position, mark)| Some((position, mark.as_ref()?)));
         let is_namesake = |it: &FilePosition| Path::new(&it.path).file_name() == name;
         // Require a creation time or a long mark, because the inode may have been reused.
-        let is_same = |mark: &Mark, part: &Part| {
-            mark.is_of(part) && (part.created_ns > 0 || !mark.is_short())
-        };
+        let is_same =
+            |mark: &Mark, part: &Part| mark.is_of(part) && (!mark.is_undated() || !mark.is_short());
         let directory = Some(directory_of(&current.path)).filter(|&it| it != 0);
         let is_moved = |it: &&FilePosition| Some(it.directory) == directory && is_namesake(it);
         let positions = self.by_id.values().map(|it| &it.0);

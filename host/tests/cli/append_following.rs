@@ -1084,3 +1084,109 @@ fn the_unfinished_line_of_a_compressed_file_without_a_successor_is_appended_once
     resume();
     assert_eq!(files.lines(), "1 2 3");
 }
+
+#[test]
+fn a_continuation_that_is_named_like_a_rotated_part_is_reported() {
+    for (name, is_known) in [
+        ("app.log.1", true),
+        ("app.log.2027-01-04", true),
+        ("app.log.1", false),
+    ] {
+        let files = Files::new();
+        let resume = || files.resume_with(&files.path("*"), &[]);
+        add(&files.file, "first\n");
+        if is_known {
+            assert_eq!(resume(), "");
+        }
+        tick();
+        add(&files.path(name), "second\n");
+        let said = resume();
+        assert!(
+            said.contains(&format!("{name} is named like a rotated part")),
+            "{said}"
+        );
+    }
+}
+
+#[test]
+fn a_copy_in_a_subdirectory_is_appended_although_its_file_was_empty_before() {
+    let files = Files::new();
+    fs::create_dir(files.path("old")).unwrap();
+    add(&files.file, "");
+    files.resume();
+    tick();
+    add(&files.file, "copied\n");
+    fs::copy(&files.file, files.path("old/app.log.1")).unwrap();
+    tick();
+    fs::write(&files.file, "later\n").unwrap();
+    assert_eq!(files.resume(), "");
+    assert_eq!(files.lines(), "copied later");
+}
+
+#[test]
+fn a_file_that_exists_only_between_runs_is_found_in_its_compressed_parts() {
+    let files = Files::new();
+    let resume = || assert_eq!(files.resume_with(&files.path("*.log"), &[]), "");
+    add(&files.path("other.log"), "");
+    add(&files.file, "day-1\n");
+    resume();
+    fs::remove_file(&files.file).unwrap();
+    for day in 1..=3 {
+        tick();
+        let part = files.path(&format!("app.log-2027010{day}.gz"));
+        fs::write(part, gzip(format!("day-{day}\n").as_bytes())).unwrap();
+        resume();
+    }
+    assert_eq!(files.lines(), "day-1 day-2 day-3");
+}
+
+#[test]
+fn files_that_come_and_go_during_an_outage_are_appended_once() {
+    let files = Files::new();
+    let mut site = Site::new("native", &[]);
+    let (url, address) = (site.url("pods"), site.served().address().to_owned());
+    let write = |pod: &str| {
+        fs::create_dir(files.path(pod)).unwrap();
+        add(&files.path(&format!("{pod}/0.log")), &format!("{pod}\n"));
+    };
+    write("old");
+    let pattern = files.path("*/*.log");
+    let mut follower = Running::start(proglog(
+        "native",
+        "append",
+        &[&url, &pattern, &"--follow", &"--acks"],
+    ));
+    wait_for(&mut follower, 0);
+    site.end(Signal::KILL);
+    write("first");
+    while !follower.error_line().contains("trying again") {}
+    write("second");
+    write("third");
+    let is_open = |file: &str| {
+        let descriptors = fs::read_dir(format!("/proc/{}/fd", follower.id()));
+        // Without `/proc`, wait for several retries instead.
+        let Ok(descriptors) = descriptors.inspect_err(|_| thread::sleep(Duration::from_secs(4)))
+        else {
+            return true;
+        };
+        (descriptors.flatten())
+            .any(|it| fs::read_link(it.path()).is_ok_and(|it| it.ends_with(file)))
+    };
+    proglog_harness::wait_until("the files are open", || {
+        ["first/0.log", "second/0.log", "third/0.log"]
+            .into_iter()
+            .all(is_open)
+    });
+    for pod in ["first", "second"] {
+        fs::remove_dir_all(files.path(pod)).unwrap();
+    }
+    fs::rename(files.path("third/0.log"), files.path("third/done.log")).unwrap();
+    site.start_with(&[("PROGLOG_LISTEN", &address)]);
+    wait_for(&mut follower, 3);
+    add(&files.path("old/0.log"), "zero\n");
+    wait_for(&mut follower, 4);
+    let all = lines(url.as_ref());
+    let mut all = Vec::from_iter(all.split(' '));
+    all.sort_unstable();
+    assert_eq!(all, ["first", "old", "second", "third", "zero"]);
+}

@@ -57,7 +57,9 @@ impl FollowedFile {
             part.rotation.is_none() && !(family.is_current(part) && self.mark.is_of(part))
         };
         let is_unmoved = family.is_unmoved();
-        if found.as_ref().is_none_or(is_unsure) && (self.mark.position > 0 || !is_unmoved) {
+        if found.as_ref().is_none_or(is_unsure)
+            && (self.mark.position > 0 || !is_unmoved || self.is_unread)
+        {
             family = self.family(context, true)?;
             found = family.find()?;
         }

@@ -26,9 +26,9 @@ use crate::{
 };
 
 /// A path that is not followed yet, and whether it came only from a pattern.
-type Candidate = (PathBuf, bool);
+pub(super) type Candidate = (PathBuf, bool);
 /// The path of the file that a rotated part or a backup was made from, and the rotation (`None` for a backup).
-type Whole = (PathBuf, Option<Rotation>);
+pub(super) type Whole = (PathBuf, Option<Rotation>);
 
 const BACKUP_ENDS: [&str; 3] = ["~", ".bak", ".orig"];
 
@@ -63,7 +63,7 @@ impl Follower<'_> {
     }
 
     /// Returns all paths that the arguments name, in their order.
-    fn expand(&mut self, trail: &mut Trail) -> Vec<Candidate> {
+    pub(super) fn expand(&mut self, trail: &mut Trail) -> Vec<Candidate> {
         let files = self.arguments.iter().filter(|it| !it.is_pattern());
         let mut seen: HashSet<_> = files.map(|it| it.path.clone()).collect();
         let (mut paths, mut errors) = (Vec::new(), Vec::new());
@@ -129,6 +129,7 @@ impl Follower<'_> {
         if is_first {
             self.add_vanished(&named);
         }
+        self.adopt_held();
         if self.retire() || has_new || is_first {
             let paths = self.files.iter().map(|it| in_real_directory(&it.file.path));
             self.context.followed = paths.collect();
@@ -143,7 +144,7 @@ impl Follower<'_> {
     }
 
     /// If a matched path is named like a rotated part or a backup, returns the original file.
-    fn whole_by_name(&self, path: &Path, named: &HashSet<PathBuf>) -> Option<Whole> {
+    pub(super) fn whole_by_name(&self, path: &Path, named: &HashSet<PathBuf>) -> Option<Whole> {
         // Accept a stored path too, because the original may be missing during a rotation.
         let is_known =
             |path: &PathBuf| named.contains(path) || self.stored.knows(path) && !path.exists();
@@ -162,14 +163,18 @@ impl Follower<'_> {
         let marks: HashMap<_, _> = files
             .map(|it| (it.file.path.clone(), it.file.mark))
             .collect();
+        let delimiter = self.context.format.delimiter;
         for (path, (whole, rotation)) in left_out {
             let is_part = |rotation: &Rotation| {
                 let is_shown_by = |mark: &Mark| {
                     rotation.is_typical() && mark.scheme == rotation.scheme()
                         || mark.is_of_file_at(&path)
                 };
-                rotation.style == Style::Suffix && path.parent() == whole.parent()
-                    || marks.get(&whole).is_some_and(is_shown_by)
+                let is_apart =
+                    |mark| is_written_apart(&path, &whole, mark, delimiter) == Some(true);
+                (rotation.style == Style::Suffix && path.parent() == whole.parent()
+                    || marks.get(&whole).is_some_and(is_shown_by))
+                    && !marks.get(&whole).is_some_and(is_apart)
             };
             let note = match rotation {
                 Some(rotation) if is_part(&rotation) => continue,
@@ -188,7 +193,7 @@ impl Follower<'_> {
 
     /// Reports `path` and returns `true` if it belongs to a log or is this process's output. Following such a file
     /// could cause a feedback loop.
-    fn refuse_output(&mut self, path: &Path, is_matched: bool) -> bool {
+    pub(super) fn refuse_output(&mut self, path: &Path, is_matched: bool) -> bool {
         let is_output = |it: fs::Metadata| self.settings.outputs.contains(&identity(&it));
         let note = match path.parent() {
             _ if fs::metadata(path).is_ok_and(is_output) => notes::own_output(path),
@@ -240,7 +245,7 @@ impl Follower<'_> {
         }
     }
 
-    fn new_file(&self, path: &Path, id: String) -> FollowedFile {
+    pub(super) fn new_file(&self, path: &Path, id: String) -> FollowedFile {
         let start = Mark::at_start(self.at_start.get(path), self.start_ns);
         FollowedFile::new(path.to_owned(), id, start)
     }
@@ -249,7 +254,7 @@ impl Follower<'_> {
         self.new_file(path, position.id.clone()).at(position)
     }
 
-    fn add(&mut self, file: FollowedFile, is_matched: bool, is_open: bool) {
+    pub(super) fn add(&mut self, file: FollowedFile, is_matched: bool, is_open: bool) {
         self.stored.remove(&file.id);
         self.retired.retain(|it| it.id != file.id);
         self.files.push(Turn {
@@ -478,7 +483,8 @@ impl Follower<'_> {
             self.notes
                 .extend(is_lost.then(|| notes::lost(&turn.file.path, None)));
             let mut position = turn.position(&self.stored, false);
-            position.is_gone = true;
+            // If the last part is still there, later ones may join it while the file itself is missing.
+            position.is_gone = turn.missing == Some(false);
             self.stored.insert(position.clone());
             self.retired.push(position);
             self.at_start.remove(&turn.file.path);
@@ -503,6 +509,17 @@ impl Follower<'_> {
             false => {}
         }
     }
+}
+
+/// Returns whether the file at `path` has newer lines that never were in `whole`, which was not rotated. Some loggers continue
+/// in a file that is named like a rotated part.
+fn is_written_apart(path: &Path, whole: &Path, mark: &Mark, delimiter: u8) -> Option<bool> {
+    let (part, file) = (Part::readable_at(path)?, Part::readable_at(whole)?);
+    let is_newer = match mark.position {
+        0 => file.bytes > 0 && part.modified_ns > file.modified_ns,
+        _ => mark.precedes(&part) && mark.is_in(&file, delimiter) && !mark.is_in(&part, delimiter),
+    };
+    Some(mark.is_of(&file) && is_newer && !file.open().ok()?.begins_with(&part.open().ok()?).ok()?)
 }
 
 /// Swaps each listed link with its listed target, if that comes earlier. Only the first of the two is followed, and a
