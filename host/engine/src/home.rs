@@ -185,8 +185,7 @@ pub trait JoinedHome {
     /// Replaces `file` if the metadata files are still at `version`, and otherwise fails as a lost race. A successful
     /// write can also be reported as a lost race, if its response was lost and the file was overwritten since.
     fn write_if(&self, file: &str, content: &[u8], version: FilesVersion) -> Result<()>;
-    /// Like [`JoinedHome::write_if`], but removes `file`. Only a storage that [can rewrite](HomeBackend::can_rewrite)
-    /// needs this.
+    /// Like [`JoinedHome::write_if`], but removes `file`.
     fn remove_if(&self, _file: &str, _version: FilesVersion) -> Result<()> {
         let message = "this storage cannot remove a file on a condition";
         Err(crate::Error::new(crate::ErrorKind::Unsupported, message))

@@ -28,6 +28,8 @@ pub(super) const OWNER: (&str, &str) = ("/", "server");
 const LAST_LIFE: (&str, &str) = ("///", "life");
 /// A dummy file, as (log, file). [`Files::confirm`] writes it to prove that a read was not stale.
 const CONFIRMATION: (&str, &str) = ("//", "read");
+/// A temporary file, as (log, file), with which [`Files::check_room`] tries a write.
+const TRIAL: (&str, &str) = ("////", "room");
 /// How many changed files are read one by one before a consumer fetches the rest in bulk.
 const READ_SINGLY: usize = 4;
 
@@ -175,12 +177,38 @@ impl Files {
         parts.zip(0..).map(message).collect()
     }
 
+    /// Fails if NATS has no room for these parts of a file. A single node would store those that fit, and each part replaces one
+    /// of the old file.
+    fn check_room(&self, stream: &JetStream, parts: &[Message]) -> Result<()> {
+        let status = || self.cluster.retry(|| stream.status());
+        if parts.len() < 2 || !status()?.is_single() {
+            return Ok(());
+        }
+        let zeros = vec![
+            0;
+            parts
+                .iter()
+                .map(|it| it.payload.len() + it.subject.len())
+                .sum()
+        ];
+        let trial = self.messages(TRIAL.0, TRIAL.1, &zeros);
+        let published = self.cluster.retry(|| stream.publish_if(&trial, &[]));
+        stream.purge(status()?.state.last_seq + 1, Some(&all_of(TRIAL.0)))?;
+        published.map(drop)
+    }
+
+    /// Returns whether `log` is the server's own log, at `/`.
+    pub(super) fn is_root(&self, log: &str) -> bool {
+        self.prefix == format!("proglog.files.{}", token(log))
+    }
+
     fn announce(&self, log: &str) {
         Notices::of(&self.cluster, log).send(Notice::Metadata);
     }
 
     pub(super) fn write(&self, log: &str, file: &str, content: &[u8]) -> Result<()> {
         let (stream, messages) = (self.stream_to_write()?, self.messages(log, file, content));
+        self.check_room(stream, &messages)?;
         let written = self.cluster.retry(|| {
             // Publish only if the file's sequence number is unchanged, so that a delayed attempt cannot replace a newer
             // version.
@@ -269,6 +297,7 @@ impl Files {
         // Add a nonce, to recognize this write after a lost response or a refusal by a stale leader.
         last.header += &format!(" {}", random());
         let last = last.clone();
+        self.check_room(stream, &messages)?;
         let written =
             self.cluster.retry(
                 || match publish_if(stream, &messages, &all_of(log), version) {

@@ -97,6 +97,11 @@ pub(super) struct Sequences {
     /// When the last message was stored, in RFC 3339 format.
     #[serde(default)]
     pub(super) last_ts: String,
+    #[serde(default)]
+    messages: u64,
+    /// The removed messages from `first_seq` to `last_seq`, if the request asks for them.
+    #[serde(default)]
+    deleted: Vec<u64>,
     /// The subjects that match the request, and how many messages each has.
     #[serde(default)]
     subjects: BTreeMap<String, u64>,
@@ -300,6 +305,14 @@ impl JetStream {
                 return Ok(all);
             }
         }
+    }
+
+    /// Returns whether NATS counts the message at `sequence` as stored. If it cannot be read, it is then damaged.
+    pub(super) fn counts(&self, sequence: u64) -> Result<bool, Fault> {
+        let state = self.status_for(&json!({"deleted_details": true}))?.state;
+        let is_complete =
+            state.first_seq + state.messages + state.deleted.len() as u64 > state.last_seq;
+        Ok(is_complete && sequence >= state.first_seq && !state.deleted.contains(&sequence))
     }
 
     /// Returns the only message of a subject. If the leader's copy is damaged, JetStream reports the message as

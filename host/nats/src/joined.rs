@@ -415,6 +415,10 @@ impl JoinedHome for Joined {
         .map(drop)
     }
 
+    fn remove_if(&self, file: &str, version: FilesVersion) -> Result<()> {
+        self.write_if(file, DISCARDED, version)
+    }
+
     fn erase_if(&self, FilesVersion(version): FilesVersion) -> Result<()> {
         let config = match self.read(CONFIG_FILE) {
             Err(error) if error.kind() == ErrorKind::Corrupt => None,

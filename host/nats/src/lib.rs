@@ -56,6 +56,7 @@ const NAME_BYTES_MAX: usize = 400;
 /// The placeholder content of `stream.json` while a stream is being created or removed. A placeholder is needed because
 /// NATS cannot rename streams.
 const DISCARDED: &[u8] = b"null";
+const NOT_LOADED: &str = "look in NATS's own log for a stream that it could not load, and restore its store from a backup";
 /// How long a writer waits for a node's monitoring port to respond, if the leader considers that node alive.
 const SILENT_WAIT: Duration = Duration::from_secs(5);
 const SILENT_RETRY_AFTER: Duration = Duration::from_millis(250);
@@ -109,11 +110,39 @@ impl NatsHome {
         JetStream::create(cluster, &self.prefix(), number, config)
     }
 
+    /// Like [`NatsHome::find`], but fails if a stream has its configuration and no log. A new log would reuse its offsets.
+    fn find_expected(&self) -> Result<Option<JetStream>> {
+        let found = self.find()?;
+        if found.is_some() || self.files.cluster.options.in_memory {
+            return Ok(found);
+        }
+        let Some(config) = self.read(CONFIG_FILE)? else {
+            return Ok(None);
+        };
+        // Look again, because the stream may have been created or deleted meanwhile.
+        match self.find()? {
+            None if self.read(CONFIG_FILE)? == Some(config) => {
+                let message = format!(
+                    "NATS has lost the records of {self}; {NOT_LOADED}, or delete the stream"
+                );
+                Err(Error::new(ErrorKind::Corrupt, message))
+            }
+            found => Ok(found),
+        }
+    }
+
     fn find_or_create(&self, mode: Mode, options: &Options) -> Result<JetStream> {
-        match (self.find()?, mode) {
+        match (self.find_expected()?, mode) {
             (Some(stream), _) => Ok(stream),
             (None, Mode::Read) => Err(self.missing()),
             (None, Mode::Write) => {
+                if self.files.is_root(&self.name)
+                    && self.files.read(files::OWNER.0, files::OWNER.1)?.is_some()
+                {
+                    self.warn(&format!(
+                        "the log at {self} has vanished, and begins again at offset 0; if you did not delete it, {NOT_LOADED}"
+                    ));
+                }
                 if options.durability != Durability::Written {
                     self.check_syncs(self.files.cluster.options.in_memory, &[])?;
                 }

@@ -102,8 +102,9 @@ impl Reader {
         for sequence in (state.first_seq.max(sequence + 1)..=state.last_seq).rev() {
             let found = match self.stream.next(sequence, ">")? {
                 Some(message) => Head::of(&message)?.map(|head| (message, head)),
-                // Skip the missing message: it was part of an incomplete batch that a writer has removed.
-                None if status.is_single() => None,
+                // Skip a message of an incomplete batch that a writer has removed.
+                None if status.is_single() && !self.stream.counts(sequence)? => None,
+                None if status.is_single() => return Err(self.emptied().into()),
                 // Try the replicas: the leader's copy of the message may be damaged.
                 None => Some(self.probe(sequence)?.ok_or_else(|| self.emptied())?),
             };

@@ -399,3 +399,72 @@ fn the_image_has_certificate_authorities() {
     let (_, last_stage) = file.rsplit_once("\nFROM ").unwrap();
     assert!(last_stage.contains(" ca-certificates"));
 }
+
+#[test]
+fn a_summary_that_does_not_fit_leaves_the_old_one() {
+    for (words, old_bytes) in [("--dir shop", 1_200_000), ("--dir shop --join", 10)] {
+        let nodes = Nodes::start(1, &SYNCED.replace(" }", ", max_file_store: 5000000 }"));
+        let server = serve(&nodes, words);
+        server.ok("PUT /v1/stream/s", "1");
+        let store = |content: &str| server.ask(&server.summary_request("s"), &[], content).0;
+        let [old, large, small] = [old_bytes, 8_000_000, 1_500_000].map(|it| "x".repeat(it));
+        assert_eq!([store(&old), store(&large)], [200, 507]);
+        assert!(server.ok("GET /v1/summary/s", "") == old);
+        assert_eq!(store(&small), 200);
+    }
+}
+
+/// Changes the first byte of `text` in the node's file that has it and whose name ends with `suffix`.
+fn damage(path: &std::path::Path, suffix: &str, text: &str) -> usize {
+    if let Ok(entries) = fs::read_dir(path) {
+        return entries
+            .map(|it| damage(&it.unwrap().path(), suffix, text))
+            .sum();
+    }
+    let mut bytes = fs::read(path).unwrap();
+    let found = bytes
+        .windows(text.len())
+        .position(|it| it == text.as_bytes());
+    let Some(at) = found.filter(|_| path.to_str().unwrap().ends_with(suffix)) else {
+        return 0;
+    };
+    bytes[at] = b'X';
+    fs::write(path, bytes).unwrap();
+    1
+}
+
+#[test]
+fn a_stream_that_a_single_node_has_damaged_or_not_loaded_reuses_no_offset() {
+    for (suffix, text) in [
+        (".blk", "the last"),
+        ("meta.inf", "proglog.log.shop/streams/s."),
+    ] {
+        let mut nodes = Nodes::start(1, SYNCED);
+        let server = serve(&nodes, "--dir shop");
+        server.ok("PUT /v1/stream/s", "1");
+        server.ok("POST /v1/stream/s", r#""the last""#);
+        server.process.signal(Signal::TERM);
+        server.process.end();
+        nodes.0[0].stop();
+        assert_eq!(damage(&nodes.0[0].store(), suffix, text), 1);
+        nodes.0[0].start();
+        // The node's health check fails while it has not loaded a stream.
+        wait_until("the node answers", || {
+            NatsCluster::connect(&nodes.url(), nodes.options()).is_ok()
+        });
+        let server = serve(&nodes, "--dir shop");
+        for request in ["GET /v1/stream/s", "POST /v1/stream/s"] {
+            let (status, error) = server.ask(
+                request,
+                &[],
+                if request.starts_with("GET") { "" } else { "2" },
+            );
+            assert!(
+                status == 500 && error.contains("corrupt"),
+                "{suffix}: {request}: {error}"
+            );
+        }
+        server.ok("DELETE /v1/stream/s", "");
+        server.ok("PUT /v1/stream/s", "3");
+    }
+}
