@@ -42,6 +42,16 @@ impl PostgresHome {
 
     /// Stores that a server runs, and that it will now `rest` this long. Also stores when a new epoch was first seen.
     pub(crate) fn note_presence(&self, rest: Duration) -> Result<()> {
+        const END_REST: &str = "UPDATE proglog.presence SET until_ms = seen_ms + $2 WHERE server = $1 AND until_ms > seen_ms + $2";
+        let (server, cache) = (&self.place.server, &self.database.recoveries);
+        if lock(cache)
+            .get(server)
+            .is_none_or(|it| it.presence.is_none())
+        {
+            // This server is starting, and the one that announced a rest may have been killed. If that one still runs,
+            // its rest counts as an outage, which only delays expiry. Ignore errors: expiry must go on.
+            let _ = (self.database).query(END_REST, &[&&**server, &milliseconds(SILENCE_MAX)]);
+        }
         let cached = self.cached_recoveries(|it| Some(it.presence?.0));
         if cached.is_none() || !rest.is_zero() {
             self.read_recoveries(Some(rest + SILENCE_MAX))?;

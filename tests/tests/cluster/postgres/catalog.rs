@@ -262,12 +262,19 @@ fn a_stop_of_all_servers_postpones_expiry_but_a_restart_or_a_command_does_not() 
     };
     let outages = "SELECT length_ms / 3600000 FROM proglog.presence, unnest(outage_lengths_ms) length_ms WHERE length_ms >= 3600000";
     create(start());
-    // Stand in for another server, which has rested for two hours.
+    let server = start();
+    assert_eq!(server.status("HEAD /v1/stream/s"), 404);
+    create(server);
+
+    // Stand in for a server that announced a rest two hours ago, and was killed.
     postgres.sql(
         "UPDATE proglog.presence SET seen_ms = seen_ms - 7200000, until_ms = until_ms + 600000",
     );
     let server = start();
-    assert_eq!(server.status("HEAD /v1/stream/s"), 404);
+    assert_eq!(postgres.sql(outages), "2");
+    assert_eq!(server.status("HEAD /v1/stream/s"), 200);
+    server.ok("DELETE /v1/stream/s", "");
+    postgres.sql("UPDATE proglog.presence SET outage_ends_ms = '{}', outage_lengths_ms = '{}'");
     create(server);
 
     postgres.sql(
