@@ -33,8 +33,8 @@ pub use crate::{
         direct::DirectStreams,
         offline::{
             Truncation, check_not_closed, exchange_positions, export_effects, import_effects,
-            last_sent, redact_record, stream_home, stream_name, summary_offset, takes_only_json,
-            tombstone_seconds, unescape,
+            is_stream, last_sent, redact_record, stream_home, stream_name, summary_offset,
+            takes_only_json, tombstone_seconds, unescape,
         },
         path::StreamPath,
     },

@@ -86,8 +86,8 @@ pub struct Mirror {
     removed: BTreeMap<String, StreamId>,
     /// The names of the streams that have vanished from the original. Their copies stay.
     lost: BTreeSet<String>,
-    /// The names of the streams that only the copy has. `None` until its streams are listed.
-    only_in_copy: Option<BTreeSet<String>>,
+    /// The names of the streams that only the copy has, each with whether it is a fork. `None` until its streams are listed.
+    only_in_copy: Option<BTreeMap<String, bool>>,
     progress: Mirrored,
     /// Set while [`Mirror::follow`] is subscribed to the original's change notifications.
     changes: Option<Changes>,
@@ -141,6 +141,8 @@ struct Pair {
     keys: LiveKeys,
     /// This log's share of [`Mirror::warnings`], without the copy's name.
     warnings: BTreeSet<&'static str>,
+    /// Whether the original is known to have redacted a record.
+    has_redactions: bool,
     /// The metadata files as they were last copied.
     files: BTreeMap<&'static str, Vec<u8>>,
     /// The original's lowest offset at the last poll.
@@ -395,20 +397,27 @@ impl Mirror {
     ///
     /// Returns an error if the copy's streams cannot be listed.
     pub fn left_over(&self) -> Result<Vec<String>> {
+        Ok(self.left_over_streams()?.into_keys().collect())
+    }
+
+    /// Like [`Mirror::left_over`], and also returns whether each stream is a fork.
+    fn left_over_streams(&self) -> Result<BTreeMap<String, bool>> {
         let entries = ServerDirectory(&self.to).scan()?;
         let streams = Config::all(entries.into_iter().map(|it| it.home).collect())?
             .into_iter()
-            .map(|(it, _)| (it.name, it.id));
+            .map(|(it, _)| ((it.name, it.id), it.fork.is_some()));
         let is_skipped = |name| {
             home_of(&self.from, name).is_ok_and(|it| self.skipped.contains_key(&it.to_string()))
         };
         let streams = Vec::from_iter(streams);
-        let alone = streams.iter().filter(|it| {
-            !self.pairs.contains_key(&Some((*it).clone()))
+        let alone = streams.iter().filter(|(it, _)| {
+            !self.pairs.contains_key(&Some(it.clone()))
                 && !self.erased.contains_key(&it.1)
                 && !is_skipped(&it.0)
         });
-        Ok(alone.map(|it| it.0.clone()).collect())
+        Ok(alone
+            .map(|((name, _), is_fork)| (name.clone(), *is_fork))
+            .collect())
     }
 
     /// Checks new logs and forgets removed ones. Considers the logs in `due`, or all logs if that is `None`.
@@ -440,7 +449,8 @@ impl Mirror {
                 && pair.target.is_some()
                 && let Some(names) = &mut self.only_in_copy
             {
-                names.insert(name);
+                let is_fork = !matches!(Config::read(&pair.to), Ok(Some(it)) if it.fork.is_none());
+                names.insert(name, is_fork);
             }
         }
         for (stream, (from, to)) in found {
@@ -555,6 +565,7 @@ impl Pair {
             lag: 0,
             keys: LiveKeys::default(),
             warnings: BTreeSet::new(),
+            has_redactions: false,
             files: BTreeMap::new(),
             lowest: Offset(0),
             summary: None,
@@ -864,6 +875,7 @@ impl Pair {
             || self
                 .check_is_copy()
                 .is_err_and(|it| it.kind() == ErrorKind::Conflict)
+            || self.warnings.remove(warnings::INCOMPLETE)
         {
             self.target = None;
             self.to.backend.delete()?;

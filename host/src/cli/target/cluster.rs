@@ -2,7 +2,10 @@
 
 use clap::Args;
 use proglog::Options;
-use proglog_host::{ErrorKind, Home, Mode, metadata::stream_home};
+use proglog_host::{
+    ErrorKind, Home, Mode,
+    metadata::{is_stream, stream_home},
+};
 
 use super::{
     nats::{self, NatsArgs},
@@ -117,6 +120,17 @@ impl ClusterArgs {
             return Ok(served);
         }
         Ok(home)
+    }
+
+    /// Like [`ClusterArgs::home`], but reaches a stream through its server, which on NATS keeps the stream's metadata.
+    pub(crate) fn home_with_metadata(&self, cluster: Cluster, log: &str) -> Result<Home, Failure> {
+        if let Some((server, stream)) = self.server_of(cluster, log)?
+            && let home = stream_home(&server, stream)
+            && is_stream(&home)?
+        {
+            return Ok(home);
+        }
+        self.home(cluster, log)
     }
 
     /// If `log` is named `SERVER/streams/NAME`, returns the home of `SERVER`, and `NAME`.

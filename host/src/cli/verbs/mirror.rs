@@ -75,7 +75,7 @@ impl Mirror {
         let mut mirror = self.open()?;
         let stopped = Stopped::listen(|| ())?;
         let mut reported = (Instant::now(), None);
-        let (left_out, warned) = (Cell::new(0), Cell::new(0));
+        let (left_out, warned) = (Cell::new(0), Cell::new((0, false)));
         let mut report = |progress: Mirrored| {
             if reported.0.elapsed() >= REPORT_INTERVAL && reported.1 != Some(progress) {
                 note(&describe(progress, left_out.get(), warned.get()));
@@ -95,7 +95,7 @@ impl Mirror {
             };
             let skipped = Vec::from_iter(mirror.skipped().map(ToString::to_string));
             let warnings = mirror.warnings();
-            warned.set(warnings.len() as u64);
+            warned.set((warnings.len() as u64, mirror.may_keep_removed_data()));
             let notes = BTreeSet::from_iter(skipped.iter().cloned().chain(warnings));
             notes.difference(&noted).for_each(|it| note(it));
             let copied =
@@ -153,19 +153,20 @@ impl Mirror {
             stray_warnings(dir).iter().for_each(|it| note(it));
         }
         let here = Home::directory(EngineKind::Native, dir);
-        let there = self.clusters.home(cluster, log)?;
         let (from, to) = match self.to {
-            Some(_) => (here, there),
-            None => (there, here),
+            Some(_) => (here, self.clusters.home(cluster, log)?),
+            None => (self.clusters.home_with_metadata(cluster, log)?, here),
         };
         Ok(proglog_host::Mirror::new(from, to, self.sizes.options()))
     }
 }
 
-fn describe(progress: Mirrored, left_out: u64, warnings: u64) -> String {
+fn describe(progress: Mirrored, left_out: u64, (warnings, keeps_removed): (u64, bool)) -> String {
+    let caught_up = format!("caught up, with {}", count(warnings, "warning"));
     let lag = match progress.lag {
         0 if left_out > 0 => format!("{} left out", count(left_out, "stream")),
-        0 if warnings > 0 => format!("caught up, with {}", count(warnings, "warning")),
+        0 if keeps_removed => caught_up,
+        0 if warnings > 0 => format!("up to date; {caught_up}"),
         0 => "up to date".to_owned(),
         lag => format!("{} behind", count(lag, "offset")),
     };

@@ -269,7 +269,7 @@ fn a_destination_with_nothing_in_common_gets_a_warning() {
 }
 
 #[test]
-fn a_copy_that_lacks_records_is_refused() {
+fn a_copy_whose_owner_has_removed_records_is_continued_with_a_warning() {
     for is_redacted in [false, true] {
         let [from, to] = [(); 2].map(|()| tempdir().unwrap());
         let run = || copy_once(local(from.path()), local(to.path()));
@@ -284,8 +284,50 @@ fn a_copy_that_lacks_records_is_refused() {
             false => copy.truncate_before(Offset(2)).unwrap(),
         }
         copy.close().unwrap();
-        assert_eq!(run(), Err(ErrorKind::Conflict));
+        Log::open(&from, Options::new())
+            .unwrap()
+            .append("c")
+            .unwrap();
+        let mut mirror = Mirror::new(local(from.path()), local(to.path()), Options::new());
+        catch_up(&mut mirror).unwrap();
+        assert!(mirror.warnings().concat().contains("lacks records"));
+        assert_eq!(
+            values(&local(to.path())),
+            if is_redacted { "ac" } else { "c" }
+        );
     }
+}
+
+#[test]
+fn a_log_that_has_only_gaps_in_common_with_the_original_is_refused() {
+    let [from, to] = [(); 2].map(|()| tempdir().unwrap());
+    Log::open(&from, Options::new())
+        .unwrap()
+        .append_batch(["a", "b"])
+        .unwrap();
+    let other = Log::open(&to, Options::new()).unwrap();
+    other.redact(other.append("x").unwrap()).unwrap();
+    other.close().unwrap();
+    assert_eq!(
+        copy_once(local(from.path()), local(to.path())),
+        Err(ErrorKind::Conflict)
+    );
+}
+
+#[test]
+fn a_copy_with_a_leftover_stream_is_up_to_date() {
+    let (postgres, root) = (Postgres::shared(), tempdir().unwrap());
+    let server = serve_directory(root.path());
+    let words = format!(
+        "mirror {} --to {}",
+        root.path().display(),
+        postgres.url_of("shop")
+    );
+    server.ok("PUT /v1/stream/s", "1");
+    assert!(succeeds(postgres.proglog(&words)).ends_with("; up to date\n"));
+    server.ok("DELETE /v1/stream/s", "");
+    let said = succeeds(postgres.proglog(&words));
+    assert!(said.contains("; up to date; caught up, with"), "{said}");
 }
 
 #[test]

@@ -305,6 +305,11 @@ pub fn takes_only_json(home: &Home) -> Result<bool> {
     Ok(Config::read(home)?.is_some_and(|it| it.is_json()))
 }
 
+/// Returns whether a home has the settings of a stream.
+pub fn is_stream(home: &Home) -> Result<bool> {
+    Ok(Config::read(home)?.is_some())
+}
+
 /// Returns the `Stream-Tombstone-Seconds` of the stream in a home.
 pub fn tombstone_seconds(home: &Home) -> Result<Option<u64>> {
     Ok(Config::read(home)?.and_then(|it| it.retention.compact_tombstone_seconds))

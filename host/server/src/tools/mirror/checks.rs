@@ -2,7 +2,7 @@
 
 use proglog::{Frames, Offset};
 
-use super::{Pair, stored_id};
+use super::{Pair, stored_id, warnings::INCOMPLETE};
 use crate::{
     Error, ErrorKind, Result,
     copy::{joined, read_portion},
@@ -40,8 +40,8 @@ impl Pair {
         }
     }
 
-    /// Checks that appending can give the copy all the original's records, and that the logs agree on the last record
-    /// that the original has below the copy's end.
+    /// Checks that the logs agree on the last record that both have. Warns if appending cannot give the copy all the
+    /// original's records, because its owner has removed some.
     pub(super) fn check_is_copy(&mut self) -> Result<()> {
         let Some(target) = &self.target else {
             self.is_related = true;
@@ -55,23 +55,25 @@ impl Pair {
                 "its next offset is {end}, but the original has {lowest}..{next}"
             )));
         }
-        if lowest < first && past_gaps(source, lowest) < first {
-            return Err(self.differs(&format!("it lacks the records below {first}")));
-        }
+        let mut lacks_records = lowest < first && past_gaps(source, lowest) < first;
         self.is_related |= first == end;
         while end > lowest.max(first) {
             let last = Offset(end.0 - 1);
             if let Some(gap) = source.locate(last)?.gap {
                 end = gap.first;
-            } else if target.locate(last)?.gap.is_none()
-                && source.read(last)?.frame() == target.read(last)?.frame()
-            {
+            } else if let Some(gap) = target.locate(last)?.gap {
+                (end, lacks_records) = (gap.first, true);
+            } else if source.read(last)?.frame() == target.read(last)?.frame() {
                 self.is_related = true;
                 break;
             } else {
                 return Err(self.differs(&format!("record {last} differs")));
             }
         }
+        if lacks_records && !self.is_related {
+            return Err(self.differs("they have no record in common"));
+        }
+        self.warnings.extend(lacks_records.then_some(INCOMPLETE));
         Ok(())
     }
 
