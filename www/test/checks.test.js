@@ -116,6 +116,23 @@ for (const [engine, startStore] of Object.entries({ local: undefined, nats: star
       assert.equal(await stored(), 1);
     });
 
+    test("a backend that refuses empty batches, or fails on them, does not stop a file collector", async () => {
+      /** @type {Judge} */
+      const needsRecords = ({ batches }) => ({ verdicts: batches.map((batch) => ({ ok: batch.length > 0 })) });
+      /** @type {Judge} */
+      const failsWithout = (question, response) => (question.batches[0]?.length ? accept : fail)(question, response);
+      for (const judge of [needsRecords, failsWithout]) {
+        backend.judge = accept;
+        const [stream, lines] = [await create(), join(scratch.path, `lines-${streams}`)];
+        backend.judge = judge;
+        for (const text of ["", "1\n", "1\n2\n", "1\n2\n"]) {
+          writeFileSync(lines, text);
+          await run(ada, ["append", `${servers[0]?.url}v1/stream/${stream}`, lines, "--resume"]);
+        }
+        assert.deepEqual((await read(stream)).map(({ value }) => atob(value)), ["1", "2"]);
+      }
+    });
+
     test("no user can forge or omit an author, and forks and imports keep theirs", async () => {
       const [stream, forged] = [await create(), await frames([1], 0, FORGED)];
       const fork = { "stream-forked-from": `/v1/stream/plain/${streams}` };

@@ -4,7 +4,7 @@ use std::slice;
 
 use super::examine::frame_before;
 use crate::{
-    BackendFile, Clock, Error, Index, NewRecord, Offset, Options,
+    BackendFile, Clock, Error, Frames, Index, NewRecord, Offset, Options, Record,
     error::BoxedError,
     format::{
         FrameRow, FrameToWrite, Framed, LENGTH_BYTES, RECORD_BYTES_LIMIT, Times, frame_bytes_max,
@@ -161,6 +161,23 @@ impl<'a> Batch<'a> {
             now_ms: self.now_ms,
             timestamp_ms_max: self.timestamp_ms_min,
         }
+    }
+}
+
+impl NewRecord<'_> {
+    /// Encodes this record as one frame, with the offset of `other` and the same number of later records in its batch.
+    #[doc(hidden)]
+    pub fn encode_in_place_of(&self, other: &Record) -> Result<Frames, Error> {
+        let batch = Batch::new(slice::from_ref(self), other.offset(), 0, Clock::NONE);
+        let mut bytes = memory::zeroed(usize::try_from(batch.bytes_max).unwrap_or(usize::MAX))?;
+        let mut row = FrameRow::new(&mut bytes);
+        for mut frame in batch.frames() {
+            frame.batch_remaining = other.batch_remaining();
+            row.push(&frame);
+        }
+        let filled = row.finish();
+        bytes.truncate(filled);
+        Ok(Frames::new(bytes))
     }
 }
 

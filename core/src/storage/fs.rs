@@ -683,6 +683,17 @@ fn make_directory(directory: &Path) -> io::Result<()> {
 fn create_directory(directory: &Path) -> io::Result<()> {
     match fs::create_dir(directory) {
         Err(_) if directory.is_dir() => return Ok(()),
+        // Do not create a link's target, because its disk may not be mounted.
+        #[cfg(not(target_family = "wasm"))]
+        Err(error)
+            if !directory.exists()
+                && let Ok(target) = fs::read_link(directory) =>
+        {
+            let (link, target) = (show(directory), show(&target));
+            let why =
+                format!("{link} is a link to {target}, which is missing; mount or create that");
+            return Err(io::Error::new(error.kind(), why));
+        }
         made => made?,
     }
     #[cfg(unix)]

@@ -33,11 +33,13 @@ pub use metadata::positions;
 #[doc(hidden)]
 pub use metrics::count_dropped_lines;
 pub use storage::home::{EngineKind, Home, open, open_telling};
+#[doc(hidden)]
+pub use streams::segment_bytes_for;
 pub use streams::{StreamLimits, Streams};
 #[doc(hidden)]
 pub use tools::backup::{
     restore::{
-        restore_archive, restore_with,
+        Restore, restore_archive, restore_with,
         staging::{check_not_unpacking, remove_unpacked},
     },
     snapshot::archive::{Archived, write_archive},

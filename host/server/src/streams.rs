@@ -39,7 +39,7 @@ use std::{
 use proglog::{Options, Retention};
 use tokio::{sync::watch, time::Instant};
 
-pub use self::settings::StreamLimits;
+pub use self::settings::{StreamLimits, segment_bytes_for};
 pub(crate) use self::{
     changes::{ChangePage, Changed},
     clock::trace::Absence,

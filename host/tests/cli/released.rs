@@ -1,4 +1,4 @@
-//! Tests mistaken arguments that a release accepted: they cause a warning, and do what they did then.
+//! Tests uses that a release accepted. Mistaken arguments cause a warning, and do what they did then.
 
 use std::fs;
 
@@ -100,4 +100,22 @@ fn a_count_with_a_plus_counts_from_the_end() {
     assert!(output.status.success());
     assert_eq!(output.stdout, b"c\n");
     assert_eq!(stderr(&output).matches("--from").count(), 1);
+}
+
+#[test]
+fn a_large_shipped_batch_is_taken_with_little_memory_and_read_from_a_fork() {
+    const RECORDS: usize = 100_000;
+    let site = crate::served::Site::new("native", &["--memory-max", "64M"]);
+    let local =
+        proglog::Log::open_on(proglog::MemoryBackend::new(), proglog::Options::new()).unwrap();
+    local.append_batch(vec!["1"; RECORDS]).unwrap();
+    let frames = Vec::from_iter(local.scan(..).flat_map(|it| it.unwrap().frame().to_vec()));
+    site.create("source", &[], "");
+    let headers = [("content-type", "application/octet-stream")];
+    let shipped = (site.served()).exchange("POST /v1/producers/ZGV2aWNl/source", &headers, &frames);
+    assert_eq!(shipped.status(), 200, "{}", shipped.body());
+    site.fork("fork", "source");
+    // If each inherited record cost as much as its whole batch, this read would take hours.
+    let fork = proglog("native", "tail", &[&site.url("fork"), &"--from", &"0"]);
+    assert_eq!(printed(fork, b"").len(), 2 * RECORDS);
 }

@@ -727,3 +727,61 @@ fn a_restore_discards_a_stream_that_is_named_like_a_temporary_store() {
     assert_eq!(site.run("restore", &[&snapshot, &"--dir", &site.dir]).0, 0);
     assert!(!site.dir.join("streams/1.store.next").exists());
 }
+
+#[test]
+fn a_stream_that_was_copied_into_a_snapshot_is_restored_if_the_server_has_it_or_on_request() {
+    let (mut site, snapshot) = with_snapshot("native");
+    site.create("added", &[], r#""one""#);
+    site.stop();
+    succeed(&site, "snapshot", &[&site.dir, &site.beside("later")]);
+    shell(
+        &site,
+        "cp -R later/streams/added snapshot/streams/; tar -cf all.tar -C snapshot .",
+    );
+    for (from, empty) in [(snapshot, "first"), (site.beside("all.tar"), "second")] {
+        succeed(&site, "restore", &[&from, &"--dir", &site.dir]);
+        assert_eq!(stored(&site.dir, "added").len(), 1);
+        let empty = site.beside(empty);
+        let said = succeed(&site, "restore", &[&from, &"--dir", &empty]);
+        assert!(
+            said.contains("--unlisted") && !empty.join("streams/added").exists(),
+            "{said}"
+        );
+        succeed(&site, "restore", &[&from, &"--dir", &empty, &"--unlisted"]);
+        assert_eq!(stored(&empty, "added").len(), 1);
+    }
+}
+
+#[test]
+fn a_restore_among_a_servers_streams_names_the_right_directory() {
+    let (mut site, snapshot) = with_snapshot("native");
+    site.ok("DELETE /v1/stream/a", "");
+    site.stop();
+    shell(&site, "tar -cf all.tar -C snapshot .");
+    for from in [snapshot.join("streams/a"), site.beside("all.tar")] {
+        for place in ["streams", "streams/a", "streams/a/b"] {
+            let (code, said) = site.run("restore", &[&from, &"--dir", &site.dir.join(place)]);
+            let advice = format!("give --dir {},", site.dir.display());
+            assert!(code == 2 && said.contains(&advice), "{place}: {said}");
+        }
+    }
+    assert!(!site.file("a", "").exists());
+}
+
+#[test]
+fn a_link_whose_target_is_missing_is_named() {
+    let (site, snapshot) = with_snapshot("native");
+    shell(&site, "ln -s private/gone link");
+    let link = site.beside("link");
+    for (code, said) in [
+        site.run("restore", &[&snapshot, &"--dir", &link]),
+        site.run("snapshot", &[&snapshot, &link.join("below")]),
+        site.run("append", &[&link, &"/dev/null"]),
+    ] {
+        assert!(
+            code == 4 && said.contains("a link to private/gone"),
+            "{said}"
+        );
+    }
+    assert!(!site.beside("private").exists());
+}

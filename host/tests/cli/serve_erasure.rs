@@ -302,3 +302,36 @@ fn a_redaction_reaches_only_descendants_and_the_callers_deleted_relatives() {
         );
     }
 }
+
+#[test]
+fn an_erasure_keeps_the_files_that_proglog_has_not_written() {
+    let mut site = Site::new("native", &[]);
+    for name in ["plain", "forked"] {
+        site.create(name, &[], r#""private""#);
+    }
+    site.fork("fork", "forked");
+    site.stop();
+    for name in ["plain", "forked"] {
+        for file in ["notes.txt", "proglog.conf"] {
+            std::fs::write(site.file(name, file), "my own").unwrap();
+        }
+    }
+    site.start();
+    let files_with = |text: &str| {
+        let found = Command::new("grep")
+            .args(["-rlF", text])
+            .arg(&site.dir)
+            .output();
+        String::from_utf8(found.unwrap().stdout)
+            .unwrap()
+            .lines()
+            .count()
+    };
+    for name in ["plain", "forked", "fork"] {
+        site.ok(&format!("DELETE /v1/stream/{name}"), "");
+        site.ok(&format!("DELETE /v1/removed/{name}"), "");
+        assert_eq!(files_with("my own"), 4, "{name}");
+    }
+    assert_eq!(files_with("private"), 0);
+    site.create("plain", &[], "");
+}

@@ -1,6 +1,7 @@
 //! The engines for NATS and PostgreSQL, against real servers on 127.0.0.1. `.ci/setup nats postgres` installs them.
 #![cfg(target_os = "linux")]
 
+mod conditions;
 mod engine;
 mod faults;
 mod history;

@@ -10,7 +10,9 @@ use axum::{
 use proglog::Header;
 use proglog_engine::wire::USER_HEADER;
 
-use super::{Server, headers::elements, query::Query, socket::Lender, upload::Upload};
+use super::{
+    Server, durable::expected_ends, headers::elements, query::Query, socket::Lender, upload::Upload,
+};
 use crate::{
     Outcome, ServerError, Streams, WriteRules,
     access::{Caller, LogName, Owner, Right},
@@ -18,7 +20,7 @@ use crate::{
         blocking,
         budget::{BUDGET, Charged, Share},
     },
-    log::ServedLog,
+    log::{Cursor, ServedLog},
     streams::Stream,
 };
 
@@ -100,6 +102,24 @@ impl Call {
         let log = (stream.as_ref()).map_or_else(|| Arc::clone(&self.server.root), |it| it.log());
         log.activity.touch();
         Ok((log, stream))
+    }
+
+    /// Returns the cursors in `If-Match`. The log at `/` has no such cursors, and ignores the header.
+    pub(super) fn expected_ends(&self) -> Outcome<Option<Vec<Cursor>>> {
+        match self.log_name() {
+            LogName::Root => Ok(None),
+            LogName::Stream(_) => expected_ends(&self.head.headers),
+        }
+    }
+
+    /// Fails unless `If-Match` holds now. That is enough for a change that does not depend on the log's end, because an
+    /// append during the change has the same result as one after it.
+    pub(super) async fn check_end(&mut self) -> Outcome<()> {
+        let Some(ends) = self.expected_ends()? else {
+            return Ok(());
+        };
+        let (log, _stream) = self.log()?;
+        log.call(move |log| log.check_end(&ends)).await
     }
 
     /// Claims the name in the path, and then runs `work` with it on another thread.

@@ -8,7 +8,7 @@ mod tests;
 
 use std::{
     mem,
-    sync::{Arc, LazyLock, OnceLock},
+    sync::{Arc, LazyLock, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -53,6 +53,7 @@ use crate::{
     Outcome, ServerError,
     access::{Caller, while_valid},
     limits::tenant,
+    lock,
     log::{Posted, Read, Scope, Start},
 };
 
@@ -63,7 +64,7 @@ const NO_SUCH_OFFSET: HeaderValue = HeaderValue::from_static("404");
 const STATUS: &str = "grpc-status";
 /// The maximum number of appends in one `ProduceStream` call whose answers have not been sent yet.
 const ANSWERS_MAX: usize = 64;
-/// How long one read waits for new records, and how often a health watch polls.
+/// How long one read waits for new records, and how often a health watch polls or a consumer is checked for a pause.
 const WAIT: Duration = Duration::from_secs(5);
 
 /// The client of a gRPC call. Its token is checked repeatedly, because a streaming call may outlive the token.
@@ -136,20 +137,64 @@ impl Client {
 struct Consumer {
     client: Client,
     start: Start,
-    /// The unsent records, and their frames. These keep the memory reserved until the last record has been sent.
-    batch: Option<(Frames, Bytes)>,
+    batch: Arc<Mutex<Option<UnsentBatch>>>,
+}
+
+/// The records that a consumer has read, but not sent yet.
+struct UnsentBatch {
+    records: Frames,
+    /// Keeps the memory reserved until the last record has been sent.
+    _frames: Bytes,
+    /// Where the next read begins.
+    end: Start,
+    has_progressed: bool,
 }
 
 impl Consumer {
+    /// Starts a task that frees the batch while the client is paused. Its records are then read again.
+    fn new(client: Client, from: Offset) -> Self {
+        let batch = Arc::<Mutex<Option<UnsentBatch>>>::default();
+        let watched = Arc::downgrade(&batch);
+        tokio::spawn(async move {
+            loop {
+                sleep(WAIT).await;
+                let Some(batch) = watched.upgrade() else {
+                    return;
+                };
+                lock(&batch).take_if(|it| !mem::take(&mut it.has_progressed));
+            }
+        });
+        let start = Start::At(from.into());
+        Self {
+            client,
+            start,
+            batch,
+        }
+    }
+
+    fn take_record(&mut self) -> Outcome<Option<ConsumeResponse>> {
+        let mut unsent = lock(&self.batch);
+        let Some(batch) = &mut *unsent else {
+            return Ok(None);
+        };
+        let Some(record) = batch.records.next() else {
+            self.start = batch.end.clone();
+            *unsent = None;
+            return Ok(None);
+        };
+        let record = record.map_err(|_| ServerError::Bug)?;
+        (self.start, batch.has_progressed) = (Start::At(record.offset().next().into()), true);
+        Ok(Some(response(&record)))
+    }
+
     /// Waits for the next record. Fails when the server stops, so that the client does not take that for the log's end.
     async fn next(&mut self) -> Outcome<ConsumeResponse> {
-        let caller = self.client.caller.as_deref();
         loop {
-            if let Some(record) = self.batch.as_mut().and_then(|it| it.0.next()) {
+            let (record, caller) = (self.take_record()?, self.client.caller.as_deref());
+            if let Some(record) = record {
                 caller.map_or(Ok(()), Caller::check)?;
-                return Ok(response(&record.map_err(|_| ServerError::Bug)?));
+                return Ok(record);
             }
-            self.batch = None;
             if *self.client.server.stopping.borrow() {
                 return Err(ServerError::Stopping);
             }
@@ -159,8 +204,13 @@ impl Consumer {
                 bytes_max: Read::BYTES_MAX,
                 wait: WAIT,
             };
-            let (frames, next) = while_valid(caller, self.client.read(read)).await?;
-            (self.batch, self.start) = (Some((Frames::new(frames.clone()), frames)), next);
+            let (frames, end) = while_valid(caller, self.client.read(read)).await?;
+            *lock(&self.batch) = Some(UnsentBatch {
+                records: Frames::new(frames.clone()),
+                _frames: frames,
+                end,
+                has_progressed: true,
+            });
         }
     }
 }
@@ -270,11 +320,7 @@ pub(super) async fn consume_stream(call: Call) -> Outcome<HttpResponse> {
     let Some(from) = from else {
         return Ok(response.into_response());
     };
-    let consumer = tenant::follow(1).map(|()| Consumer {
-        client,
-        start: Start::At(from.into()),
-        batch: None,
-    });
+    let consumer = tenant::follow(1).map(|()| Consumer::new(client, from));
     let answers = try_unfold(consumer, async |consumer| {
         let mut consumer = consumer?;
         Ok(Some((consumer.next().await?, Ok(consumer))))

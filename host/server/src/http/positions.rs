@@ -20,11 +20,13 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
     let now_ms = call.server.streams()?.wall_ms();
     let body = call.records_body().await?;
     // Positions use up the quota of the stream's creator. Ask as for an append: backends refuse unknown actions.
+    let mut objection = None;
     if call.is_checked() {
         let about = serde_json::json!({ "action": "append", "positions_bytes": body.0.len() });
-        call.approve(about, Messages::default(), &mut append_memory(0, 0).await?)
-            .await?;
+        let memory = &mut append_memory(0, 0).await?;
+        objection = call.approve(about, Messages::default(), memory).await.err();
     }
+    let may_store = objection.is_none();
     let parse = |body: Vec<u8>| {
         let body = without_bom(&body);
         // Require an object: serde would also accept the fields as an array.
@@ -40,6 +42,10 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
     };
     let (request, memory): (positions::FollowerRequest, _) =
         call.parse_document(body, parse).await?;
+    // A backend may refuse or fail on every empty batch. That must not stop a follower, whose records carry positions too.
+    let is_of_follower = request.files.is_empty()
+        || (request.files.iter()).any(|it| it.is_open || !it.mark.is_empty());
+    objection.filter(|_| !is_of_follower).map_or(Ok(()), Err)?;
     let is_json = stream.as_ref().is_some_and(|it| it.is_json);
     let exchange = move |log: &ServedLog| -> Outcome<_> {
         // Block cuts and other position exchanges, but not appends.
@@ -65,7 +71,7 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
                 &stored_id,
             )?)
         })?;
-        if let Some(changed) = changed {
+        if let Some(changed) = changed.filter(|_| may_store) {
             if let Some(stream) = &stream {
                 let bytes = serde_json::to_vec(&changed)
                     .map_err(|_| ServerError::Bug)?

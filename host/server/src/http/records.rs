@@ -14,7 +14,7 @@ use super::{
     BYTES, LINES,
     call::{Call, append_memory, check_record_count},
     compress,
-    durable::{add_next, add_skipped, expected_ends, parse_cursor},
+    durable::{add_next, add_skipped, parse_cursor},
     json, poll,
     query::Query,
     record_formats::Records,
@@ -23,7 +23,7 @@ use crate::{
     Copies, Engine, Outcome, ServerError, Streams,
     access::{Owner, Right},
     limits::{blocking, tenant},
-    log::{Change, Posted, Read, Scope, ServedLog, Start},
+    log::{Change, Cursor, Posted, Read, Scope, ServedLog, Start},
     metadata::state::is_reserved,
     posted::PostedRecord,
     storage::home::until_won,
@@ -166,21 +166,31 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
             Ok(records)
         })
         .await?;
-    // The log at `/` has no stream offsets, and a gap moves the end before it could be compared.
-    let expected_ends = match call.name().is_empty() || skip_to.is_some() {
-        true => None,
-        false => expected_ends(&call.head.headers)?,
-    };
+    let mut expected_ends = call.expected_ends()?;
     if let Some(next) = skip_to {
-        // The condition is checked after the gap is stored, so it could never hold.
-        if options.expected_next_offset.is_some_and(|it| it < next) {
+        // A lower offset can only mean the end before the gap. With records, it names the first of them.
+        let before = options.expected_next_offset.take_if(|it| *it < next);
+        if before.is_some() && !records.is_empty() {
             return Err(ServerError::invalid(
                 "`expected_next_offset` is below `skip_to`; give the offset after the gap",
             ));
         }
-        let skip = move |engine: &dyn Engine| engine.skip_to_because(next, cause);
-        log.call_alone(move |log| until_won(|| log.mutate(Change::Skip, skip)))
+        let skip = move |engine: &dyn Engine| {
+            let next_offset = engine.next_offset()?;
+            match before.filter(|&it| next_offset != it && next_offset != next) {
+                Some(expected) => Err(proglog::Error::Conflict {
+                    expected,
+                    next_offset,
+                }
+                .into()),
+                None => engine.skip_to_because(next, cause),
+            }
+        };
+        let ends = expected_ends.take();
+        log.call_alone(move |log| mutate_at(log, ends.as_deref(), Change::Skip, skip))
             .await?;
+    } else if records.is_empty() {
+        call.check_end().await?;
     }
     let request = Posted {
         records,
@@ -195,6 +205,16 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
         offset: appended.first,
         next_offset: appended.next.offset,
     })
+}
+
+/// Makes a change. If `ends` is given, fails unless the log ends at one of those cursors.
+fn mutate_at<T>(
+    log: &ServedLog,
+    ends: Option<&[Cursor]>,
+    change: Change,
+    apply: impl Fn(&dyn Engine) -> crate::Result<T>,
+) -> Outcome<Option<T>> {
+    until_won(|| log.mutate_at(&log.pause_maintenance(), ends, change, &apply))
 }
 
 /// Parses one record per line. Unless `are_copies` is set, drops `appended_ms` and refuses reserved headers.
@@ -237,7 +257,7 @@ pub(super) fn check_record<'a>(
     Ok(())
 }
 
-pub(super) async fn remove(call: Call) -> Outcome<Response> {
+pub(super) async fn remove(mut call: Call) -> Outcome<Response> {
     use ServerError::{Deleted, Leaving, NoSuchStream};
     #[derive(Serialize)]
     struct RemovedJson {
@@ -267,23 +287,25 @@ pub(super) async fn remove(call: Call) -> Outcome<Response> {
     };
     let redacted = match (offsets, stream) {
         ((None, None, Some(offset)), Some(stream)) => {
+            call.check_end().await?;
             Some(streams.redact(stream, offset, keeps_state, caller).await?)
         }
         _ => None,
     };
+    let ends = call.expected_ends()?;
     let remove = move |log: &ServedLog| {
         let copies = match offsets {
             _ if redacted.is_some() => redacted,
             (Some(offset), None, None) => {
                 streams.with_space(|| {
                     let remove = |engine: &dyn Engine| engine.truncate_before(offset);
-                    until_won(|| log.mutate(Change::RemoveBefore(offset), remove))
+                    mutate_at(log, ends.as_deref(), Change::RemoveBefore(offset), remove)
                 })?;
                 None
             }
             (None, Some(offset), None) => {
                 let cut = |engine: &dyn Engine| engine.truncate_after(offset);
-                until_won(|| log.mutate(Change::CutAfter(offset), cut))?;
+                mutate_at(log, ends.as_deref(), Change::CutAfter(offset), cut)?;
                 None
             }
             (None, None, Some(offset)) => {
@@ -327,6 +349,7 @@ pub(super) async fn compact(mut call: Call) -> Outcome<Response> {
         parse_compaction(without_bom(&call.small_body().await?.0), seconds).map_err(|error| {
             ServerError::invalid(format!("the body has invalid compaction settings: {error}"))
         })?;
+    call.check_end().await?;
     let compacted = log.call_alone(move |log| match stream {
         Some(stream) => stream.compact(&compaction),
         None => until_won(|| log.mutate(Change::Compact, |engine| engine.compact(&compaction))),
@@ -365,6 +388,7 @@ pub(super) async fn effects(call: Call) -> Outcome<Response> {
 pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
     let (body, (log, stream)) = (call.records_body().await?, call.log()?);
     call.approve_action("import").await?;
+    call.check_end().await?;
     let parse = |body: Vec<u8>| {
         CopiedState::parse(without_bom(&body)).map_err(|error| {
             let advice = "send the array that GET /v1/effects returns";

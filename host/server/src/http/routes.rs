@@ -281,8 +281,15 @@ impl Route {
     fn begin(&self, mut call: Call) -> Outcome<Answer> {
         access::authorize(&mut call, self.rights.unwrap_or_default())?;
         safeguards::refuse_dry_run(&call.head)?;
-        Ok(admission::admit(call, |call| {
-            clustered::answer(call, self.fresh, self.handler)
+        let (fresh, handler) = (self.fresh, self.handler);
+        let has_unused_body = !call.body.is_end_stream()
+            && (self.method == Method::DELETE || self.path == "/v1/removed/{*name}");
+        Ok(admission::admit(call, |mut call| match has_unused_body {
+            true => Box::pin(async move {
+                safeguards::refuse_dry_run_in_body(&mut call).await?;
+                clustered::answer(call, fresh, handler).await
+            }),
+            false => clustered::answer(call, fresh, handler),
         }))
     }
 

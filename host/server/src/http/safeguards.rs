@@ -1,22 +1,70 @@
-//! Refuses a change that asks for a dry run in its query, because its route would carry it out.
+//! Refuses a change that asks for a dry run, because its route would carry it out.
+
+use std::mem;
 
 use axum::http::request::Parts;
+use proglog_engine::wire::without_bom;
+use serde_json::{Map, Value};
 
-use crate::{Outcome, ServerError};
+use super::{
+    call::Call,
+    upload::{SMALL_BYTES, Upload},
+};
+use crate::{Outcome, ServerError, limits::budget::BUDGET};
 
 const SPELLINGS: [&str; 3] = ["dry_run", "dry-run", "dryRun"];
+/// How clients write that an option is off or not set.
+const OFF: [&str; 9] = [
+    "false",
+    "f",
+    "0",
+    "no",
+    "n",
+    "off",
+    "null",
+    "none",
+    "undefined",
+];
 
 #[inline]
 pub(super) fn refuse_dry_run(head: &Parts) -> Outcome<()> {
     match head.uri.query() {
-        Some(query) if !head.method.is_safe() && has_dry_run(query) => Err(ServerError::invalid(
-            "`dry_run` works only in the body of PATCH /v1/settings/NAME; nothing was changed",
-        )),
+        Some(query) if !head.method.is_safe() && has_dry_run(query.as_bytes()) => Err(refusal()),
         _ => Ok(()),
     }
 }
 
-fn has_dry_run(query: &str) -> bool {
-    form_urlencoded::parse(query.as_bytes())
-        .any(|(name, value)| SPELLINGS.contains(&&*name) && value != "false")
+/// Consumes the body of a request whose route needs none. Ignores a body that is large, or neither JSON nor a form.
+pub(super) async fn refuse_dry_run_in_body(call: &mut Call) -> Outcome<()> {
+    let upload = Upload {
+        bytes_max: SMALL_BYTES,
+        advice: "",
+        pool: &BUDGET.bodies,
+    };
+    let body = match upload.receive(&call.head, mem::take(&mut call.body)).await {
+        Err(error) if matches!(error.status_and_kind().0, 413 | 415) => return Ok(()),
+        body => body?,
+    };
+    let is_dry_run = match serde_json::from_slice::<Map<String, Value>>(without_bom(&body.0)) {
+        Ok(object) => object.iter().any(|(name, value)| match value {
+            Value::String(text) => asks_for_dry_run(name, text),
+            other => asks_for_dry_run(name, &other.to_string()),
+        }),
+        Err(_) => has_dry_run(body.0.trim_ascii()),
+    };
+    if is_dry_run { Err(refusal()) } else { Ok(()) }
+}
+
+fn has_dry_run(form: &[u8]) -> bool {
+    form_urlencoded::parse(form).any(|(name, value)| asks_for_dry_run(&name, &value))
+}
+
+fn asks_for_dry_run(name: &str, value: &str) -> bool {
+    SPELLINGS.contains(&name) && !OFF.iter().any(|it| value.eq_ignore_ascii_case(it))
+}
+
+fn refusal() -> ServerError {
+    ServerError::invalid(
+        "`dry_run` works only in the body of PATCH /v1/settings/NAME; nothing was changed",
+    )
 }

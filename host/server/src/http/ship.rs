@@ -33,7 +33,7 @@ use crate::{
         json,
         records::check_record,
     },
-    limits::budget::{BUDGET, Charged},
+    limits::budget::{Charged, RECORDS_MAX},
     log::{Append, Appended, Commit, Cursor, Request},
     metadata::state::source_headers,
 };
@@ -41,7 +41,7 @@ use crate::{
 /// The size of the smallest frames.
 const FRAME_BYTES_MIN: usize = 16;
 /// This many parsed headers take about as much memory as a parsed record.
-const HEADERS_PER_RECORD: usize = 4;
+const HEADERS_PER_RECORD: u64 = 4;
 /// Limits for merging small batches into one append to a stream, which amortizes the fixed cost of an append. The wasm
 /// engine is fastest with at least 16 KiB of values per append.
 const GROUP_BYTES_MAX: usize = 192 << 10;
@@ -161,9 +161,9 @@ fn check(frames: &Bytes, is_json: Option<bool>, owner: &Owner) -> Outcome<usize>
         } else {
             0
         };
-        let headers_max = BUDGET.records_max * HEADERS_PER_RECORD;
+        let headers_max = RECORDS_MAX * HEADERS_PER_RECORD;
         let headers = || batch.records.iter().flat_map(Record::headers).count();
-        if frames.len() > headers_max && headers() > headers_max {
+        if frames.len() as u64 > headers_max && headers() as u64 > headers_max {
             let message =
                 format!("a batch has more than {headers_max} headers; append smaller batches");
             return Err(ServerError::protocol(413, "too_large", message));

@@ -157,6 +157,7 @@ impl Reader {
             Start::At(cursor) if !bounds.lives.has(*cursor) => {
                 return Err(ServerError::UnknownOffset { offsets });
             }
+            Start::At(cursor) if read.scope == Scope::Messages && bounds.is_end(*cursor) => end,
             Start::At(cursor) => cursor.offset,
             Start::Since(ms) => files.ok_or(ServerError::Bug)?.0.first_since(*ms)?.min(end),
             Start::Last(count) => match self.start_of_last(*count, read.scope, bounds, files)? {

@@ -9,7 +9,7 @@ use proglog::Offset;
 use proglog_engine::{joined::Edition, numbers::Revision};
 use tokio::sync::watch;
 
-use super::{Lives, Redacted, Summary, Tail, open_logs::OpenLog};
+use super::{Cursor, Lives, Redacted, Summary, Tail, open_logs::OpenLog};
 use crate::{Engine, Error, ErrorKind, Result, ServerError, random};
 
 /// The latest [`View`] of a log. It can be read without the writer's lock.
@@ -68,6 +68,11 @@ impl Bounds {
     /// Returns the offset after the last message.
     pub(crate) fn end(&self) -> Offset {
         self.closed_at.unwrap_or(self.next)
+    }
+
+    /// Returns whether a reader at `cursor` has all messages. It may be before or after a record that only closes the stream.
+    pub(crate) fn is_end(&self, cursor: Cursor) -> bool {
+        (self.end()..=self.next).contains(&cursor.offset) && self.lives.has(cursor)
     }
 
     /// Estimates the size of a chunk of up to `bytes_max` that begins at the lowest offset.

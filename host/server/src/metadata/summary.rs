@@ -91,6 +91,27 @@ pub(crate) fn encode(
     Ok((parse(home, &json)?.0, [&json, &b"\n"[..], bytes].concat()))
 }
 
+/// Returns the content of a file with the same state as `summary` at another offset, or `None` if the summary in `home` was
+/// replaced. A closing record has no message, so the state before it is also the state after it.
+pub(crate) fn moved(home: &Home, summary: &Summary, offset: Offset) -> Result<Option<Vec<u8>>> {
+    let found = read(home)?.filter(|it| it.0 == *summary);
+    let encoded = found.map(|(_, bytes)| encode(home, offset, &bytes, summary.without));
+    Ok(encoded.transpose()?.map(|it| it.1))
+}
+
+/// Removes the file of a summary that lies below the `lowest` offset. Fails as a lost race if the files change meanwhile,
+/// because another server may have stored a newer summary.
+pub(crate) fn erase_below(home: &Home, lowest: Offset) -> Result<()> {
+    let Some(joined) = home.joined() else {
+        return home.backend.remove(FILE);
+    };
+    let version = joined.version()?;
+    match describe(home)?.and_then(|it| it.offset) {
+        Some(offset) if offset < lowest => joined.remove_if(FILE, version),
+        _ => Ok(()),
+    }
+}
+
 /// Returns whether a summary may contain the record at `offset`. Never true for a redacted record: the redaction
 /// withdrew any older summary, and newer summaries were made without the record.
 pub(crate) fn may_contain(summary: &Summary, log: &dyn Engine, offset: Offset) -> bool {

@@ -104,8 +104,8 @@ impl ServerDirectory<'_> {
                 if RemovedName::parse(name).is_some() && !disk.is_mounted_apart(&path) {
                     // Ignore errors: the removal reports them.
                     let inside = disk.names(&path).unwrap_or_default();
-                    for nested in inside.iter().filter(|it| is_nested(disk, &path, it)) {
-                        move_out(disk, &path, nested)?;
+                    for other in inside.iter().filter(|it| !is_own(disk, &path, it)) {
+                        move_out(disk, &path, other)?;
                     }
                 }
                 // No stream's directory begins with a dot.
@@ -127,25 +127,24 @@ pub(crate) fn remove_log(disk: &dyn Disk, path: &Path) -> io::Result<()> {
         Some(found) if found.is_dir() => disk.names(path).unwrap_or_default(),
         _ => Vec::new(),
     };
-    let is_own = |name: &str| is_of_log(name) && !is_nested(disk, path, name);
-    if names.iter().all(|it| is_own(it)) {
+    if names.iter().all(|it| is_own(disk, path, it)) {
         return disk.remove(path);
     }
-    for name in names.iter().filter(|it| is_own(it)) {
+    for name in names.iter().filter(|it| is_own(disk, path, it)) {
         disk.remove(&entry_path(path, name))?;
     }
     disk.sync_directory(path)
 }
 
-/// Returns whether `name`, in a stream's `directory`, is a subdirectory that proglog has not put there.
-pub(crate) fn is_nested(disk: &dyn Disk, directory: &Path, name: &str) -> bool {
+/// Returns whether proglog has put `name` into a stream's `directory`. Nothing else there may be deleted.
+pub(crate) fn is_own(disk: &dyn Disk, directory: &Path, name: &str) -> bool {
     let path = directory.join(name);
     // A stray log may be named like one of proglog's files, such as `summary`.
-    let has_segments = || {
-        disk.names(&path)
-            .is_ok_and(|names| names.iter().any(|it| is_of_segment(it)))
+    let is_stray_log = || {
+        disk.metadata(&path).is_some_and(|it| it.is_dir())
+            && (disk.names(&path)).is_ok_and(|names| names.iter().any(|it| is_of_segment(it)))
     };
-    disk.metadata(&path).is_some_and(|it| it.is_dir()) && (!is_of_log(name) || has_segments())
+    is_of_log(name) && !is_stray_log()
 }
 
 /// Moves away what [`remove_log`] has left of a stream's directory, so that the stream can be created again.

@@ -147,10 +147,13 @@ pub(crate) fn is_replaced(name: &str) -> bool {
 
 /// Returns whether proglog may have written a file with this name to a stream's directory.
 pub(crate) fn is_of_log(name: &str) -> bool {
+    let of_core = ["format", "lock", "outbox", "probe", "unfinished"];
     is_replaced(name)
-        || [TAIL_FILE, WITHDRAWN_CONFIG_FILE].contains(&name)
+        || name.starts_with(TAIL_FILE)
+        || name.starts_with(WITHDRAWN_CONFIG_FILE)
         || name.contains(".damaged-")
-        || name.starts_with("proglog.")
+        || (name.strip_prefix("proglog."))
+            .is_some_and(|rest| of_core.iter().any(|it| rest.starts_with(it)))
         || [".prepared", ".proglog.deleted"]
             .iter()
             .any(|it| name.ends_with(it))

@@ -1,15 +1,11 @@
 //! The steps of creating a stream or a fork that are the same in both modes.
 
 use std::{
-    iter,
     sync::{Arc, MutexGuard},
     time::Duration,
 };
 
-use proglog::{
-    AppendOptions, Clock, Durability, Frame, Frames, Header, NewRecord, Offset, Options, Record,
-    Sequencer,
-};
+use proglog::{Durability, Frames, Header, NewRecord, Offset, Record};
 use proglog_engine::{
     joined::Edition,
     numbers::Life,
@@ -285,7 +281,7 @@ fn is_like(config: &Config, create: &Create) -> bool {
 fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Messages> {
     let bounds = source.log().inspect(|_, bounds| Ok(bounds))?;
     let (name, sub_offset) = (from.name, from.sub_offset);
-    let cursor = from.cursor.unwrap_or(bounds.end().into());
+    let cursor = (from.cursor.filter(|&it| !bounds.is_end(it))).unwrap_or(bounds.end().into());
     if cursor.offset > bounds.end() || !bounds.lives.has(cursor) {
         return Err(ServerError::invalid(format!(
             "Stream-Fork-Offset is not an offset of {name:?}; use an offset returned by a read"
@@ -366,15 +362,5 @@ pub(crate) fn without_state(record: &Record) -> Result<Option<Record>> {
         .headers(&headers);
     plain.timestamp_ms = Some(record.timestamp_ms().unwrap_or_default());
     (plain.appended_ms, plain.producer) = (record.appended_ms(), record.producer());
-    // Pad the batch with empty records, so that the new frame has the same `batch_remaining` as the original.
-    let batch = iter::once(plain).chain((0..record.batch_remaining()).map(|_| NewRecord::new("")));
-    let mut options = AppendOptions::new();
-    options.copied = true;
-    let sequencer = Sequencer::new(Options::new().clock(Clock::NONE).record_bytes_max(1 << 30));
-    let (_, mut frames) =
-        sequencer.encode(&batch.collect::<Vec<_>>(), options, record.offset(), 0)?;
-    Ok(match frames.next_frame() {
-        Some(Ok(Frame::Record(record))) => Some(record),
-        _ => None,
-    })
+    Ok(plain.encode_in_place_of(record)?.flatten().next())
 }

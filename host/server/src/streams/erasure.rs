@@ -9,7 +9,7 @@ use crate::{
     Engine, Home, Mode, Result,
     metadata::config::Config,
     storage::{
-        directory::is_nested,
+        directory::is_own,
         files::{FILES, LOCAL, OF_SERVER},
         home::{CONFIG_FILE, disk::failed},
     },
@@ -34,7 +34,7 @@ pub(crate) fn erase_copy(server: &Home, home: &Home, config: &Config) -> Result<
     }
 }
 
-/// Erases all that is in a stream's home, except its configuration and stray logs. In a cluster, an empty log stays.
+/// Erases proglog's files in a stream's home, except its configuration. In a cluster, an empty log stays.
 pub(super) fn erase_files(server: &Home, home: &Home) -> Result<()> {
     let Some((disk, path)) = server.locate(home) else {
         let options = Options::new().durability(proglog::Durability::Written);
@@ -44,7 +44,7 @@ pub(super) fn erase_files(server: &Home, home: &Home) -> Result<()> {
     home.backend.check_in_charge()?;
     let erase = || {
         for name in disk.names(path)?.iter().filter(|it| *it != CONFIG_FILE) {
-            if !is_nested(disk, path, name) {
+            if is_own(disk, path, name) {
                 disk.remove(&path.join(name))?;
             }
         }

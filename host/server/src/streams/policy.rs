@@ -13,7 +13,10 @@ use std::{
 };
 
 use proglog::{GapCause, NewRecord, Offset, Options, Retention};
-use proglog_engine::numbers::{Revision, Rewrite};
+use proglog_engine::{
+    joined::lost_race,
+    numbers::{Revision, Rewrite},
+};
 
 pub(super) use self::clustered::{as_race, use_step};
 use self::{
@@ -39,6 +42,7 @@ use crate::{
         summary,
     },
     metrics::METRICS,
+    storage::home::until_won,
 };
 
 /// The minimum growth between automatic compactions. It scales with the number of segments, because each compaction
@@ -249,9 +253,42 @@ impl StreamPolicy {
         let (retention, now_ms) = self.settings.clock.guard(retention);
         let closed_at = self.checkpoint.state.closed_at();
         if !is_only_summary(engine.lowest_offset()?, self.summary.as_deref(), closed_at) {
+            self.keep_final_summary(engine, &retention, now_ms)?;
             retain(self, engine, retention, now_ms, spared)?;
         }
         self.changed(engine)
+    }
+
+    /// Moves a summary of all messages past the closing record, if that record expires. The summary would go with it.
+    fn keep_final_summary(
+        &mut self,
+        engine: &dyn Engine,
+        retention: &Retention,
+        now_ms: u64,
+    ) -> Outcome<()> {
+        let (end, next) = (self.end().offset, self.checkpoint.next);
+        let Some(age) = retention.age_max.filter(|_| end < next) else {
+            return Ok(());
+        };
+        let first = engine.retained_from(&Retention::new().age_max(age), Some(now_ms));
+        if first.map_err(|it| as_race(it.into()))? <= end {
+            return Ok(());
+        }
+        // Read the summary after the version, because another server may have just stored it.
+        let (home, lowest) = (self.file.home(), engine.lowest_offset()?);
+        let version = home.version()?;
+        let is_final = |it: &Summary| it.offset == Some(end) && lowest <= end;
+        let Some(summary) = summary::describe(home)?.filter(is_final) else {
+            return Ok(());
+        };
+        let content = match summary::moved(home, &summary, next) {
+            // A damaged summary must not keep expired records.
+            Err(error) if error.kind() == ErrorKind::Corrupt => return Ok(()),
+            moved => moved?.ok_or_else(lost_race)?,
+        };
+        self.is_summary_in_doubt = true;
+        let written = home.write_if(summary::FILE, &content, version);
+        Ok(written.and(self.read_summary())?)
     }
 
     /// Updates the sizes after a removal, and drops a summary whose offset is now outside the log.
@@ -259,11 +296,8 @@ impl StreamPolicy {
         let (segments, lowest) = (engine.segments()?, engine.lowest_offset()?);
         if self.summary_offset().is_some_and(|it| it < lowest) {
             self.summary = None;
-            // A joined server keeps the file, because another server may have stored a newer summary in it.
-            if self.following.is_none() {
-                // Ignore errors: the lowest offset never decreases, so a leftover summary stays invalid.
-                let _ = self.file.home().backend.remove(summary::FILE);
-            }
+            // Ignore errors: the lowest offset never decreases, so a leftover summary stays invalid.
+            let _ = until_won(|| summary::erase_below(self.file.home(), lowest));
         }
         self.checkpoint.next = engine.next_offset()?;
         if self.config.cutting.is_some() && self.summary_offset() > Some(self.checkpoint.next) {

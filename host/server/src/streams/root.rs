@@ -52,8 +52,9 @@ struct RootPolicy {
 
 impl Streams {
     /// Makes the server enforce `retention` on the log at `/`, in [`Streams::tidy`] and as the log grows. The server
-    /// remembers the producers of removed records, which the log's own retention setting does not. As in a stream,
-    /// a segment that is large for the size limit stays until newer records fill the limit.
+    /// remembers the producers of removed records, which the log's own retention setting does not. Open the log with
+    /// segments of about an eighth of a size limit. If the limit is below the streams' segment size, a segment that is large
+    /// for it stays until newer records fill the limit.
     #[must_use]
     pub fn with_root_retention(mut self, retention: Retention) -> Self {
         self.root_retention = retention;
@@ -270,7 +271,11 @@ impl Policy for RootPolicy {
                 );
             }
         }
-        let oversized = oversized(&self.settings, engine, &retention)?;
+        // A limit that has room for any segment is strict, because it protects the disk.
+        let oversized = match retention.bytes_max < Some(self.settings.options.segment_bytes_max) {
+            true => oversized(&self.settings, engine, &retention)?,
+            false => None,
+        };
         let spared = first_spared(engine.next_offset()?, oversized.as_ref());
         retain(self, engine, retention, now_ms, spared)?;
         match self.must_store() {

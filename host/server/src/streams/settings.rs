@@ -122,7 +122,8 @@ impl Settings {
 }
 
 /// Returns the size of the segments that suit a size limit.
-pub(super) fn segment_bytes_for(limit_bytes: u64) -> u64 {
+#[must_use]
+pub fn segment_bytes_for(limit_bytes: u64) -> u64 {
     (limit_bytes / 8).max((limit_bytes / 4).clamp(SEGMENT_BYTES_MIN, SMALL_SEGMENT_BYTES))
 }
 

@@ -12,7 +12,7 @@ use super::{Stream, policy::begin_segment};
 use crate::{
     Engine, Home, Outcome, Result, ServerError,
     log::{Bounds, Change, Cursor, ServedLog, Summary, intact::store_bytes},
-    metadata::summary::{FILE, encode, parse, read},
+    metadata::summary::{FILE, encode, moved, parse, read},
     storage::home::until_won,
 };
 
@@ -189,6 +189,10 @@ impl Stream {
             return Ok(());
         };
         match self.summary_offset(summary)? {
+            offset if offset > end && end == bounds.end() => {
+                let content = moved(self.file.home(), summary, end)?;
+                Ok(fork.backend.write(FILE, &content.ok_or_else(lost_race)?)?)
+            }
             offset if offset <= end && fork.is_joined() => {
                 // Another server may have replaced the summary.
                 let is_same = |it: &Vec<u8>| parse(fork, it).is_ok_and(|it| it.0.id == summary.id);

@@ -255,7 +255,7 @@ pub fn repair(directory: &Path, damaged: &DamagedFile) -> Result<()> {
     }
     if file == CONFIG_FILE {
         let content = content.unwrap_or_default();
-        return match corrected(&content) {
+        return match corrected::<Config>(&content) {
             Some(sound) => home.backend.write(file, &sound),
             None => salvage(directory, &content)?.write(&home),
         };

@@ -8,7 +8,7 @@ use std::{
 };
 
 use clap::Args;
-use proglog_server::{Restored, restore_archive, restore_with};
+use proglog_server::Restored;
 use serde_json::json;
 
 use super::serve::log_format::log_to_stderr;
@@ -54,6 +54,11 @@ pub(crate) struct Restore {
     /// The server loses what the snapshot lacks. If a stream was cut off, run `proglog repair` on the snapshot first.
     #[arg(long)]
     incomplete: bool,
+    /// Also restore the streams that the snapshot's manifest does not list, such as those that you have copied into it
+    ///
+    /// Without this option, such a stream is restored only if the server has it too.
+    #[arg(long)]
+    unlisted: bool,
     /// Print the summary as JSON
     ///
     /// The format is {"streams":42}.
@@ -75,12 +80,16 @@ impl Restore {
         log_to_stderr(Default::default(), Default::default());
         set_file_limit(None);
         let restored = Progress::of_items("steps", |done| {
-            let stream = self.stream.as_deref();
+            let restore = proglog_server::Restore {
+                server: &self.dir,
+                stream: self.stream.as_deref(),
+                may_be_incomplete: self.incomplete,
+                includes_unlisted: self.unlisted,
+                progress: done,
+            };
             match archive {
-                Some(mut input) => {
-                    restore_archive(&mut input, &self.dir, stream, self.incomplete, done)
-                }
-                None => restore_with(snapshot, &self.dir, stream, self.incomplete, done),
+                Some(mut input) => restore.archive(&mut input),
+                None => restore.directory(snapshot),
             }
         });
         let Restored {

@@ -255,7 +255,8 @@ impl Serve {
         let rules = rules.map_err(|error| Failure::new("invalid_argument", error))?;
         let tls = self.tls()?;
         let engine = self.engine.with_cache(memory_max / 16);
-        let (log, home) = engine.open_to_serve(&self.dir, self.storage.options(), self.join)?;
+        let options = self.retention.fit_segments(self.storage.options());
+        let (log, home) = engine.open_to_serve(&self.dir, options, self.join)?;
         if io::stderr().is_terminal() {
             note_if_new(&*log, &self.dir);
         }

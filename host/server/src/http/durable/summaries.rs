@@ -20,7 +20,7 @@ use crate::{
         BYTES,
         call::{Call, append_memory},
         compress, conditions,
-        headers::set,
+        headers::{elements, set},
         json,
     },
     limits::budget::{BUDGET, Charged},
@@ -200,6 +200,7 @@ pub(in crate::http) async fn store(mut call: Call) -> Outcome<Response> {
         objection: None,
     };
     let stream = call.stream()?;
+    check_condition(&mut call, &stream).await?;
     call.review(&stream, body.0.len()).await?;
     let (log, mut memory) = (stream.log(), append_memory(body.0.len(), 1).await?);
     let (in_use, streams) = (log.in_use(), Arc::clone(call.server.streams()?));
@@ -217,12 +218,29 @@ pub(in crate::http) async fn store(mut call: Call) -> Outcome<Response> {
     json(&SummaryJson::new(&summary, next))
 }
 
+/// Fails unless `If-Match`, if the request has it, names the present summary or the stream's end.
+async fn check_condition(call: &mut Call, stream: &Stream) -> Outcome<()> {
+    if !call.head.headers.contains_key(header::IF_MATCH) {
+        return Ok(());
+    }
+    let summary = stream.log().bounds().await?.summary;
+    let is_named = |it: Arc<Summary>| {
+        let id = format!("{:x}", it.id);
+        elements(&call.head.headers, header::IF_MATCH).any(|tag| tag.trim_matches('"') == id)
+    };
+    match summary.is_some_and(is_named) {
+        true => Ok(()),
+        false => call.check_end().await,
+    }
+}
+
 pub(in crate::http) async fn withdraw(mut call: Call) -> Outcome<Response> {
     let (stream, streams) = (call.stream()?, Arc::clone(call.server.streams()?));
     call.query()?.end()?;
     let log = stream.log();
     let _in_use = log.in_use();
     call.approve_action("withdraw").await?;
+    check_condition(&mut call, &stream).await?;
     log.call_alone(move |log| {
         streams.with_space(|| stream.withdraw_summary(log, &log.pause_maintenance()))
     })

@@ -323,3 +323,25 @@ fn the_messages_are_those_of_the_proto_file() {
         assert_eq!(as_text(name, bytes).len(), 1, "{name}");
     }
 }
+
+#[tokio::test]
+async fn a_paused_consumer_frees_its_batch_and_then_misses_no_record() {
+    let mut client = Client::new();
+    for value in [b"a", b"b", b"c"] {
+        client.produce(value).await.unwrap();
+    }
+    let codec = ProstCodec::<ConsumeRequest, ConsumeResponse>::default();
+    let asked = Request::new(ConsumeRequest { offset: 0 });
+    let consumed = (client.grpc).server_streaming(asked, path("ConsumeStream"), codec);
+    let mut consumed = consumed.await.unwrap().into_inner();
+    assert_eq!(consumed.next().await.unwrap().unwrap(), record(b"a", 0));
+    tokio::time::pause();
+    tokio::time::sleep(3 * super::WAIT).await;
+    tokio::time::resume();
+    // Only a consumer that reads again notices this.
+    client.log.redact(proglog::Offset(2)).unwrap();
+    client.produce(b"d").await.unwrap();
+    for expected in [record(b"b", 1), record(b"d", 3)] {
+        assert_eq!(consumed.next().await.unwrap().unwrap(), expected);
+    }
+}

@@ -3,7 +3,7 @@
 use axum::body::Bytes;
 use proglog::{Damaged, Frame, Frames, Offset, Record};
 
-use crate::{Outcome, ServerError, limits::budget::BUDGET};
+use crate::{Outcome, ServerError, limits::budget::RECORDS_MAX};
 
 /// Records that were appended together.
 pub(super) struct SourceBatch {
@@ -18,7 +18,6 @@ pub(super) struct Batches {
     first: Option<Frame>,
     /// The lowest offset that the next frame may have.
     next: Offset,
-    records_max: usize,
 }
 
 impl Batches {
@@ -27,7 +26,6 @@ impl Batches {
             rest: Frames::new(frames),
             first: None,
             next: Offset(0),
-            records_max: BUDGET.records_max,
         }
     }
 
@@ -41,10 +39,10 @@ impl Batches {
                 Frame::Record(_) if last.is_some_and(|last| frame.offsets().start > last) => {
                     (self.first, is_whole) = (Some(frame), true)
                 }
-                Frame::Record(_) if records.len() == self.records_max => {
+                Frame::Record(_) if records.len() as u64 == RECORDS_MAX => {
+                    // The sender cannot split a batch, so one that exceeds the memory budget runs alone instead.
                     let message = format!(
-                        "a batch has more than {} records; append smaller batches",
-                        self.records_max
+                        "a batch has more than {RECORDS_MAX} records; append smaller batches"
                     );
                     return Err(ServerError::protocol(413, "too_large", message));
                 }

@@ -9,7 +9,7 @@ use std::{
 use super::ServedLog;
 use crate::{
     Engine, Outcome, Result, lock,
-    log::{Change, Membership, locked::LockedLog},
+    log::{Change, Cursor, Membership, locked::LockedLog},
 };
 
 impl ServedLog {
@@ -31,14 +31,31 @@ impl ServedLog {
     /// Like [`ServedLog::mutate`], for a caller that has [paused](ServedLog::pause_maintenance) other changes.
     pub(crate) fn mutate_alone<T>(
         &self,
+        alone: &MutexGuard<'_, ()>,
+        change: Change,
+        apply: impl FnOnce(&dyn Engine) -> Result<T>,
+    ) -> Outcome<Option<T>> {
+        self.mutate_at(alone, None, change, apply)
+    }
+
+    /// Fails unless the log ends at one of these cursors.
+    pub(crate) fn check_end(&self, ends: &[Cursor]) -> Outcome<()> {
+        self.confirm_now(false)?;
+        self.locked(|it| it.check_end(Some(ends)))
+    }
+
+    /// Like [`ServedLog::mutate_alone`]. If `ends` is given, fails unless the log ends at one of those cursors.
+    pub(crate) fn mutate_at<T>(
+        &self,
         _alone: &MutexGuard<'_, ()>,
+        ends: Option<&[Cursor]>,
         change: Change,
         apply: impl FnOnce(&dyn Engine) -> Result<T>,
     ) -> Outcome<Option<T>> {
         // Catch up first: a change that writes nothing would not detect appends that this server has missed.
         self.confirm_now(false)?;
         let mut writer = lock(&self.writer);
-        let Some(open) = LockedLog::new(self, &mut writer).begin_change(change)? else {
+        let Some(open) = LockedLog::new(self, &mut writer).begin_change(change, ends)? else {
             return Ok(None);
         };
         let engine = open.engine();

@@ -7,15 +7,20 @@ use proglog_engine::numbers::Revision;
 use super::{LockedLog, out_of_range};
 use crate::{
     Engine, Outcome,
-    log::{Change, open_logs::OpenLog},
+    log::{Change, Cursor, open_logs::OpenLog},
 };
 
 impl LockedLog<'_> {
     /// Prepares for `change`, and returns the open log to apply it to. Returns `None` if the policy skips the change.
-    pub(in crate::log) fn begin_change(&mut self, change: Change) -> Outcome<Option<Arc<OpenLog>>> {
+    pub(in crate::log) fn begin_change(
+        &mut self,
+        change: Change,
+        ends: Option<&[Cursor]>,
+    ) -> Outcome<Option<Arc<OpenLog>>> {
         self.writer.require_senders();
         self.follow()?;
         let open = self.ready()?;
+        self.check_end(ends)?;
         let engine = open.engine();
         let is_truncation = matches!(change, Change::CutAfter(_));
         // Reject an offset beyond the end here: a joined engine would remove records that this server has not seen.

@@ -93,7 +93,7 @@ impl LockedLog<'_> {
             self.ready()?;
         }
         let bounds = &self.log.view().borrow().bounds;
-        match (ends.iter()).any(|&it| it.offset == bounds.end() && bounds.lives.has(it)) {
+        match ends.iter().any(|&it| bounds.is_end(it)) {
             true => Ok(()),
             false => Err(ServerError::NotAtEnd {
                 next: bounds.lives.cursor(bounds.end()),

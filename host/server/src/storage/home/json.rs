@@ -6,10 +6,7 @@
 
 use std::fmt::Display;
 
-use serde::{
-    Serialize,
-    de::{DeserializeOwned, IgnoredAny},
-};
+use serde::{Serialize, de::DeserializeOwned};
 
 use super::Home;
 use crate::{Error, ErrorKind, Result, metrics::METRICS, sha256};
@@ -106,25 +103,72 @@ fn checksum_matches(json: &[u8]) -> Option<bool> {
     (wrong_bytes <= 2).then(|| digits.starts_with(&sha256(covered).as_bytes()[..DIGITS]))
 }
 
-/// Recovers the content of a short file that has one corrupt byte. Tries single-byte substitutions until the checksum
-/// matches.
-pub(crate) fn corrected(damaged: &[u8]) -> Option<Vec<u8>> {
-    const BYTES_MAX: usize = 2048;
-    let places = (0..damaged.len()).filter(|_| damaged.len() <= BYTES_MAX);
-    let mut candidates = places.flat_map(|at| {
-        (b' '..=u8::MAX).map(move |byte| [&damaged[..at], &[byte], &damaged[at + 1..]].concat())
-    });
-    candidates.find(|it| {
-        serde_json::from_slice::<IgnoredAny>(it).is_ok() && checksum_matches(it) == Some(true)
-    })
+/// Recovers a `stream.json` that has one corrupt byte. Tries single-byte substitutions until the checksum matches.
+///
+/// Each try hashes the whole file, most of which may be the list of lives. In that list, the parser notices every change except
+/// that of a digit into another, or into a space.
+pub(crate) fn corrected<T: DeserializeOwned>(damaged: &[u8]) -> Option<Vec<u8>> {
+    /// More than a life's entry, and more than the checksum's member.
+    const NEAR: usize = 80;
+    /// Bounds the time for a file that is not what a server wrote.
+    const HASHED_BYTES_MAX: u64 = 16 << 30;
+    let end = damaged.len();
+    let lives = memchr::memmem::find(damaged, b"{\"number\":").unwrap_or(end);
+    let (mut suspects, mut digits) = (0..0, lives..end);
+    if let Err(error) = serde_json::from_slice::<T>(damaged) {
+        let line_end = memchr::memchr(b'\n', damaged).filter(|_| error.line() > 1);
+        let at = line_end.unwrap_or(error.column());
+        (suspects, digits) = (at.saturating_sub(NEAR)..end.min(at + 2), 0..0);
+    }
+    let places = suspects
+        .chain(0..lives)
+        .chain(end.saturating_sub(NEAR)..end);
+    let digits =
+        digits.filter(|&at| damaged[at].is_ascii_digit() || damaged[at].is_ascii_whitespace());
+    let tries = (places.flat_map(|at| (b' '..=u8::MAX).map(move |byte| (at, byte))))
+        .chain(digits.flat_map(|at| (b'0'..=b'9').map(move |byte| (at, byte))));
+    let count = usize::try_from(HASHED_BYTES_MAX / end.max(1) as u64).unwrap_or(usize::MAX);
+    let mut json = damaged.to_vec();
+    for (at, byte) in tries.take(count) {
+        json[at] = byte;
+        if checksum_matches(&json) == Some(true) && serde_json::from_slice::<T>(&json).is_ok() {
+            return Some(json);
+        }
+        json[at] = damaged[at];
+    }
+    None
 }
 
 #[cfg(test)]
 mod tests {
     use std::{collections::BTreeMap, fs};
 
+    use proglog_engine::numbers::Life;
+
     use super::*;
-    use crate::{EngineKind, log::Position};
+    use crate::{EngineKind, log::Position, metadata::config::Config};
+
+    #[test]
+    fn a_wrong_byte_is_corrected_anywhere_in_a_long_configuration() {
+        let mut config = Config::default();
+        for life in 1..=80 {
+            config.lives.begin(
+                Life(1_800_000_000_000_000 + life),
+                proglog::Offset(life * 7),
+            );
+        }
+        let intact = sealed(&config).unwrap();
+        assert!(intact.len() > 3000);
+        for (at, wrong) in (0..intact.len())
+            .step_by(59)
+            .zip(b"7x\",}\n\xff0".iter().cycle())
+        {
+            let mut damaged = intact.clone();
+            damaged[at] = *wrong;
+            let read = corrected::<Config>(&damaged).map(|it| serde_json::from_slice(&it).unwrap());
+            assert_eq!(read.as_ref(), Some(&config), "byte {at}");
+        }
+    }
 
     #[test]
     fn no_changed_byte_changes_what_is_read() {

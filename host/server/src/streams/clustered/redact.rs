@@ -234,30 +234,15 @@ fn refresh(stream: &Stream) -> Outcome<()> {
     }
 }
 
-/// Removes the file of a summary that lies below the lowest offset. A single server does so when it removes the records.
-/// Fails as a lost race if the files change meanwhile, because another server may have stored a newer summary.
+/// Removes the file of a withdrawn summary, in case that failed when its records were removed.
 fn erase_withdrawn_summary(stream: &Stream) -> Outcome<()> {
-    let (log, home) = (stream.log(), stream.file.home());
-    let is_withdrawn = || -> Outcome<bool> {
-        let lowest = log.inspect(|engine, _| Ok(engine.lowest_offset()?))?;
-        if lowest == Offset(0) {
-            return Ok(false);
-        }
-        let end = summary::describe(home)?.and_then(|it| it.offset);
-        Ok(end.is_some_and(|it| it < lowest))
-    };
-    if let Some(joined) = home.joined()
-        && !stream.is_erased()
-        && is_withdrawn()?
-    {
-        // Check again after reading the version, so that the condition protects what was checked.
-        let version = joined.version()?;
-        refresh(stream)?;
-        if is_withdrawn()? {
-            joined.remove_if(summary::FILE, version)?;
-        }
+    if stream.is_erased() {
+        return Ok(());
     }
-    Ok(())
+    match (stream.log()).inspect(|engine, _| Ok(engine.lowest_offset()?))? {
+        Offset(0) => Ok(()),
+        lowest => Ok(summary::erase_below(stream.file.home(), lowest)?),
+    }
 }
 
 /// Redacts `record` if the log still has it, or a damaged record in its place.

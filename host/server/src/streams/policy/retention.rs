@@ -50,7 +50,7 @@ impl Forecast {
         let summary = bounds.summary.as_deref();
         let summary_end = summary
             .and_then(|it| it.offset)
-            .filter(|_| !is_only_summary(bounds.lowest, summary, bounds.closed_at));
+            .filter(|&it| Some(it) != bounds.closed_at);
         Ok(Self {
             now: first.min(bounds.end()).0.saturating_sub(bounds.lowest.0),
             later: first_later.0.saturating_sub(first.0),

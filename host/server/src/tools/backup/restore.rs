@@ -49,6 +49,7 @@ use crate::{
     tools::{
         backlog::{check_server, written_streams},
         backup::snapshot::{DirectoryWriter, Source, can_link, space_freed_by, space_of},
+        commands::path::StreamPath,
         strays::Strays,
         verify,
     },
@@ -77,7 +78,8 @@ pub struct Restored {
 /// If `stream` is given, or `snapshot` is the copy of one stream, replaces only that stream. The stream that it
 /// replaces is kept like a deleted one.
 ///
-/// Skips the streams and outdated files that the snapshot's manifest does not list. Names them with `tracing`.
+/// Skips the outdated files that the snapshot's manifest does not list, and such streams unless the server has them. Names
+/// them with `tracing`.
 ///
 /// Verifies the snapshot first. Calls `progress(done, total)` after each stream's verification, and after its copy.
 ///
@@ -108,9 +110,10 @@ pub fn restore_with(
         server,
         stream,
         may_be_incomplete,
+        includes_unlisted: false,
         progress,
     };
-    restore.run(snapshot, None)
+    restore.directory(snapshot)
 }
 
 /// Like [`restore_with`], for a tar archive. That must fit beside the server's present data.
@@ -125,25 +128,82 @@ pub fn restore_archive(
         server,
         stream,
         may_be_incomplete,
+        includes_unlisted: false,
         progress,
     };
-    let (staging, only) = (Staging::create(server)?, stream.and_then(directory_name));
-    let make_room = || restore.make_room();
-    unpack::unpack(&DISK, input, &staging.path, only.as_deref(), &make_room)?;
-    let hint = "; ARCHIVE is what `tar -x` unpacks from the archive";
-    (restore.run(&staging.path, Some(&staging)))
-        .map_err(|it| staging.rename_in(it, "ARCHIVE", hint))
+    restore.archive(input)
 }
 
-/// The arguments of a restore.
-struct Restore<'a> {
-    server: &'a Path,
-    stream: Option<&'a str>,
-    may_be_incomplete: bool,
-    progress: &'a (dyn Fn(u64, u64) + Sync),
+/// The arguments of a [`restore`].
+pub struct Restore<'a> {
+    /// The server's directory.
+    pub server: &'a Path,
+    /// The only stream to restore.
+    pub stream: Option<&'a str>,
+    /// Whether to accept a snapshot that lacks some of what its manifest lists.
+    pub may_be_incomplete: bool,
+    /// Whether to restore all streams that the manifest does not list.
+    pub includes_unlisted: bool,
+    /// Receives the number of finished steps, and of all steps.
+    pub progress: &'a (dyn Fn(u64, u64) + Sync),
 }
 
 impl Restore<'_> {
+    /// Restores a snapshot in a directory.
+    pub fn directory(&self, snapshot: &Path) -> Result<Restored> {
+        check_not_among_streams(self.server)?;
+        self.run(snapshot, None)
+    }
+
+    /// Restores a tar archive.
+    pub fn archive(&self, input: &mut dyn Read) -> Result<Restored> {
+        check_not_among_streams(self.server)?;
+        let (staging, only) = (
+            Staging::create(self.server)?,
+            self.stream.and_then(directory_name),
+        );
+        let make_room = || self.make_room();
+        unpack::unpack(&DISK, input, &staging.path, only.as_deref(), &make_room)?;
+        let hint = "; ARCHIVE is what `tar -x` unpacks from the archive";
+        (self.run(&staging.path, Some(&staging)))
+            .map_err(|it| staging.rename_in(it, "ARCHIVE", hint))
+    }
+
+    /// Returns and names what is outdated in the snapshot, or in its one stream.
+    fn find_outdated(&self, snapshot: &Home) -> Result<Outdated> {
+        let mut outdated = manifest::outdated(snapshot)?;
+        let path = path_of(snapshot)?;
+        if let Some(name) = self.stream.and_then(directory_name)
+            && !path.join(CONFIG_FILE).exists()
+        {
+            outdated.retain(|it| it.starts_with(&path_in(&name, "")));
+        }
+        // An unlisted stream was added to the snapshot, or is left from an older one. If the server has it, it was not deleted.
+        let live_id = |directory: PathBuf| {
+            let config = Config::read_if_whole(&Home::directory(EngineKind::Native, directory));
+            config.ok()?.filter(|it| !it.is_deleted).map(|it| it.id)
+        };
+        let is_live = |stream: &str| {
+            live_id(path.join(stream))
+                .is_some_and(|it| live_id(self.server.join(stream)) == Some(it))
+        };
+        outdated.retain(|it| !(it.ends_with('/') && (self.includes_unlisted || is_live(it))));
+        // Name the streams separately, because a long list is cut off.
+        let (streams, files): (Vec<_>, Vec<_>) = outdated.iter().partition(|it| it.ends_with('/'));
+        for (paths, advice) in [
+            (streams, "; give --unlisted to restore these streams"),
+            (files, ""),
+        ] {
+            if !paths.is_empty() {
+                let paths = lost::enumerate(paths.iter());
+                tracing::warn!(
+                    "skipping what the snapshot's manifest does not list: {paths}{advice}"
+                );
+            }
+        }
+        Ok(outdated)
+    }
+
     /// If the snapshot is in `staging`, that holds the server's lock.
     fn run(&self, snapshot: &Path, staging: Option<&Staging>) -> Result<Restored> {
         let Self { server, stream, .. } = *self;
@@ -158,7 +218,7 @@ impl Restore<'_> {
         ServerDirectory(&from).check_formats(stream)?;
         check_server(snapshot)?;
         let is_whole = check_whole(&from, stream, self.may_be_incomplete)?;
-        let outdated = find_outdated(&from, stream)?;
+        let outdated = self.find_outdated(&from)?;
         let one = find_stream(&from, stream, &outdated)?;
         ServerDirectory(&to).check_formats(one.as_ref().map(|it| &*it.1.name))?;
         for file in outdated.iter().filter(|it| !it.ends_with('/')) {
@@ -314,23 +374,6 @@ fn check_whole(snapshot: &Home, stream: Option<&str>, may_be_incomplete: bool) -
         manifest::require_none(snapshot, &lacks)?;
     }
     Ok(is_listed && lacks.is_empty())
-}
-
-/// Returns and names what is outdated in the snapshot, or in its one `stream`.
-fn find_outdated(snapshot: &Home, stream: Option<&str>) -> Result<Outdated> {
-    let mut outdated = manifest::outdated(snapshot)?;
-    if let Some(name) = stream.and_then(directory_name)
-        && !path_of(snapshot)?.join(CONFIG_FILE).exists()
-    {
-        outdated.retain(|it| it.starts_with(&path_in(&name, "")));
-    }
-    // Name the streams separately, because a long list is cut off.
-    let (streams, files): (Vec<_>, Vec<_>) = outdated.iter().partition(|it| it.ends_with('/'));
-    for paths in [streams, files].iter().filter(|it| !it.is_empty()) {
-        let paths = lost::enumerate(paths.iter());
-        tracing::warn!("skipping what the snapshot's manifest does not list: {paths}");
-    }
-    Ok(outdated)
 }
 
 /// Names the streams among the server's `old` entries that the snapshot does not have, and the stray logs that it replaces.
@@ -540,6 +583,20 @@ fn place(home: &Home) -> Result<(&Arc<dyn Disk>, &Path)> {
 
 fn refuse(message: String) -> Error {
     Error::new(ErrorKind::InvalidArgument, message)
+}
+
+/// Refuses to put a new log into or below another server's `streams/`, where that server would not serve it.
+fn check_not_among_streams(directory: &Path) -> Result<()> {
+    let is_new = !directory.exists() || lost::has_no_store(&DISK, directory);
+    // A name inside the directory also finds `streams/` itself.
+    match StreamPath::parse(&directory.join("log")) {
+        Ok(Some(path)) if is_new && !path.is_below_plain_log() => Err(refuse(format!(
+            "{} is among a server's streams; give --dir {}, and a stream's name as --stream",
+            directory.display(),
+            path.server.display()
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// Refuses directories for which a restore would remove the snapshot, or files of another program.

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use proglog::Retention;
+use proglog::{Options, Retention};
 use proglog_host::WriteRules;
+use proglog_server::segment_bytes_for;
 
 use crate::cli::options::{parse_bytes, parse_duration};
 
@@ -14,9 +15,9 @@ use crate::cli::options::{parse_bytes, parse_duration};
 pub(crate) struct RetentionArgs {
     /// Remove the oldest segments while the log at / is larger than this; streams have --stream-retain-bytes
     ///
-    /// Only store files count towards the size. The active segment, which takes appends, is never removed. A segment
-    /// that is large for this limit stays until newer records fill the limit, so allow space for one more segment. The
-    /// server checks this every five seconds.
+    /// Only store files count towards the size. New segments have at most about an eighth of it. If it is below
+    /// --segment-bytes-max, a larger segment stays until newer records fill the limit. The server checks this every five
+    /// seconds.
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     retain_bytes: Option<u64>,
     /// Remove records older than this from the log at /, such as `36h` or `7d`; streams have --stream-retain-age
@@ -41,6 +42,13 @@ impl RetentionArgs {
         retention.bytes_max = self.retain_bytes;
         retention.age_max = self.retain_age;
         retention
+    }
+
+    /// Gives the log at `/` segments that are small enough for its size limit.
+    pub(crate) fn fit_segments(&self, mut options: Options) -> Options {
+        let bytes_max = self.retain_bytes.map_or(u64::MAX, segment_bytes_for);
+        options.segment_bytes_max = options.segment_bytes_max.min(bytes_max);
+        options
     }
 
     pub(crate) fn add_defaults(&self, mut rules: WriteRules) -> Result<WriteRules, String> {

@@ -26,7 +26,7 @@ use crate::{
     lock,
     metadata::config::Config,
     storage::{
-        directory::{Entry, ServerDirectory, is_nested, move_out},
+        directory::{Entry, ServerDirectory, is_own, move_out},
         home::{
             CONFIG_FILE, RemovedName, WITHDRAWN_CONFIG_FILE, corrected, directory_name,
             disk::{Disk, failed},
@@ -251,7 +251,7 @@ impl RemovedFiles {
             // A wrong byte may have turned another stream's name into this one.
             Some(removed.id) == id
                 || remains.is_some_and(|it| {
-                    has_name(&it) && corrected(&it).is_none_or(|it| has_name(&it))
+                    has_name(&it) && corrected::<Config>(&it).is_none_or(|it| has_name(&it))
                 })
         };
         [
@@ -525,8 +525,7 @@ pub(crate) fn completed_trace(server: &Home) -> Result<Option<Vec<u8>>> {
 fn delete_records(disk: &dyn Disk, directory: &Path) -> Result<()> {
     // Ignore errors: the directory is gone, or its deletion meets them too.
     let names = disk.names(directory).unwrap_or_default();
-    let (nested, own): (Vec<_>, Vec<_>) =
-        names.iter().partition(|it| is_nested(disk, directory, it));
+    let (own, others): (Vec<_>, Vec<_>) = names.iter().partition(|it| is_own(disk, directory, it));
     for name in own.into_iter().filter(|it| *it != WITHDRAWN_CONFIG_FILE) {
         let file = directory.join(name);
         // Fail only if the file remains: another thread may have deleted it concurrently.
@@ -537,7 +536,7 @@ fn delete_records(disk: &dyn Disk, directory: &Path) -> Result<()> {
         }
     }
     // Do this last, because it needs space.
-    nested
+    others
         .into_iter()
         .try_for_each(|it| move_out(disk, directory, it))
 }
