@@ -55,7 +55,7 @@ pub(crate) fn lost(file: &Path, next: Option<&Path>) -> String {
 
 pub(crate) fn gone_in_outage(file: &Path) -> String {
     format!(
-        "{} was removed or replaced while the log could not be reached; unless it was rotated, its lines are missing",
+        "{} was removed, replaced or truncated while the log could not be reached; some of its lines may be missing",
         file.display()
     )
 }

@@ -63,10 +63,30 @@ impl<'a> Session<'a> {
         stored.and(to.log.close().map_err(C::Error::from))
     }
 
-    /// Opens any new files, and then sleeps for a time, or until the [`Waker`] is dropped. Call this between failed runs.
+    /// Waits for a time, or until the [`Waker`] is dropped, and opens any new files meanwhile. Call this between failed runs.
     pub fn sleep(&mut self, time: Duration) {
-        self.follower.hold_new_files();
-        self.watcher.sleep(time);
+        let end = Instant::now() + time;
+        let left = || end.saturating_duration_since(Instant::now());
+        let mut has_moves = true;
+        while !left().is_zero() {
+            let start = Instant::now();
+            if has_moves {
+                self.follower.hold_new_files();
+            }
+            let pause = GATHER.max(start.elapsed() * SEARCH_SHARE);
+            self.watcher.sleep(pause.min(left()));
+            let events = self.watcher.wait(left());
+            has_moves = events.has_moves;
+            if !has_moves && events.files.is_empty() {
+                break;
+            }
+        }
+    }
+
+    /// Warns of the files whose lines are lost because the session ends after a failed run.
+    pub fn abandon(&mut self, caller: &impl Caller) {
+        self.follower.abandon_held();
+        self.pass_notes(caller);
     }
 
     /// Returns the error of the first file that `--resume` could not append. Later failures are reported as notes.

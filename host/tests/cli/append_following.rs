@@ -1140,6 +1140,20 @@ fn a_file_that_exists_only_between_runs_is_found_in_its_compressed_parts() {
     assert_eq!(files.lines(), "day-1 day-2 day-3");
 }
 
+fn wait_until_open(follower: &Running, files: &[&str]) {
+    let is_open = |file: &&str| {
+        let descriptors = fs::read_dir(format!("/proc/{}/fd", follower.id()));
+        // Without `/proc`, wait for several retries instead.
+        let Ok(descriptors) = descriptors.inspect_err(|_| thread::sleep(Duration::from_secs(4)))
+        else {
+            return true;
+        };
+        (descriptors.flatten())
+            .any(|it| fs::read_link(it.path()).is_ok_and(|it| it.ends_with(file)))
+    };
+    proglog_harness::wait_until("the files are open", || files.iter().all(is_open));
+}
+
 #[test]
 fn files_that_come_and_go_during_an_outage_are_appended_once() {
     let files = Files::new();
@@ -1162,21 +1176,7 @@ fn files_that_come_and_go_during_an_outage_are_appended_once() {
     while !follower.error_line().contains("trying again") {}
     write("second");
     write("third");
-    let is_open = |file: &str| {
-        let descriptors = fs::read_dir(format!("/proc/{}/fd", follower.id()));
-        // Without `/proc`, wait for several retries instead.
-        let Ok(descriptors) = descriptors.inspect_err(|_| thread::sleep(Duration::from_secs(4)))
-        else {
-            return true;
-        };
-        (descriptors.flatten())
-            .any(|it| fs::read_link(it.path()).is_ok_and(|it| it.ends_with(file)))
-    };
-    proglog_harness::wait_until("the files are open", || {
-        ["first/0.log", "second/0.log", "third/0.log"]
-            .into_iter()
-            .all(is_open)
-    });
+    wait_until_open(&follower, &["first/0.log", "second/0.log", "third/0.log"]);
     for pod in ["first", "second"] {
         fs::remove_dir_all(files.path(pod)).unwrap();
     }
@@ -1189,4 +1189,56 @@ fn files_that_come_and_go_during_an_outage_are_appended_once() {
     let mut all = Vec::from_iter(all.split(' '));
     all.sort_unstable();
     assert_eq!(all, ["first", "old", "second", "third", "zero"]);
+}
+
+#[test]
+fn lines_that_vanish_during_an_outage_are_appended_or_reported() {
+    for is_restarted in [true, false] {
+        let files = Files::new();
+        let mut site = Site::new("native", &[]);
+        let (url, address) = (site.url("pods"), site.served().address().to_owned());
+        let path = |name: &str| files.path(&format!("{name}.log"));
+        add(&files.file, "old\n");
+        let pattern = files.path("*.log");
+        let mut follower = Running::start(proglog(
+            "native",
+            "append",
+            &[&url, &pattern, &"--follow", &"--acks"],
+        ));
+        wait_for(&mut follower, 0);
+        site.end(Signal::KILL);
+        add(&files.file, "older\n");
+        while !follower.error_line().contains("trying again") {}
+        // The follower opens files in the order of their names, so wait for a last one.
+        let write_all = |names: [&str; 4], round: u8| {
+            for name in names {
+                let temporary = files.path("temporary");
+                fs::write(&temporary, format!("{name}-{round}\n")).unwrap();
+                fs::rename(temporary, path(name)).unwrap();
+            }
+            let last = format!("z{round}");
+            add(&path(&last), "");
+            wait_until_open(&follower, &[&format!("{last}.log")]);
+        };
+        write_all(["cut", "moved", "rotated", "twice"], 1);
+        fs::write(path("cut"), "cut-2\n").unwrap();
+        fs::rename(path("moved"), files.path("done")).unwrap();
+        fs::rename(path("rotated"), files.path("rotated.log.1")).unwrap();
+        write_all(["kept", "moved", "rotated", "twice"], 2);
+        fs::remove_file(path("twice")).unwrap();
+        if is_restarted {
+            site.start_with(&[("PROGLOG_LISTEN", &address)]);
+            wait_for(&mut follower, 7);
+            let all = lines(url.as_ref());
+            let mut all = Vec::from_iter(all.split(' '));
+            all.sort_unstable();
+            let expected = "cut-2 kept-2 moved-2 old older rotated-1 rotated-2 twice-1";
+            assert_eq!(all.join(" "), expected);
+        }
+        follower.signal(Signal::TERM);
+        let (_, _, said) = follower.end();
+        let is_reported = |name: &str| said.contains(&format!("{name}.log was removed"));
+        let reported = ["cut", "moved", "twice", "rotated", "kept"].map(is_reported);
+        assert_eq!(reported, [true, true, true, false, false], "{said}");
+    }
 }

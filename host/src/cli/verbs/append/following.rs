@@ -65,6 +65,7 @@ pub(super) fn run(append: &Append, target: &dyn Target) -> Done {
         other => other.map_or(Ok(()), |error| Err(error.clone().into())),
     });
     if done.is_err() {
+        session.abandon(&run);
         rollback.restore();
     }
     append.print_summary(run.appended, done.is_ok())?;
