@@ -184,13 +184,16 @@ impl Files {
         if parts.len() < 2 || !status()?.is_single() {
             return Ok(());
         }
-        let zeros = vec![
-            0;
-            parts
-                .iter()
-                .map(|it| it.payload.len() + it.subject.len())
-                .sum()
-        ];
+        let old = self.cluster.retry(|| stream.only(&parts[0].subject))?;
+        let bytes = |part: &Message| part.payload.len() + part.subject.len();
+        // The old file's parts are full, except for its last. Replacing a full one needs room only for a moment.
+        let replaced = old.map_or(0, |it| part_count(&it).saturating_sub(1));
+        let added: usize = parts
+            .iter()
+            .skip(usize::try_from(replaced).unwrap_or(0))
+            .map(bytes)
+            .sum();
+        let zeros = vec![0; added.max(bytes(&parts[0]))];
         let trial = self.messages(TRIAL.0, TRIAL.1, &zeros);
         let published = self.cluster.retry(|| stream.publish_if(&trial, &[]));
         stream.purge(status()?.state.last_seq + 1, Some(&all_of(TRIAL.0)))?;

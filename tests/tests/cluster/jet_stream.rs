@@ -468,3 +468,15 @@ fn a_stream_that_a_single_node_has_damaged_or_not_loaded_reuses_no_offset() {
         server.ok("PUT /v1/stream/s", "3");
     }
 }
+
+#[test]
+fn a_summary_can_be_replaced_without_room_for_two() {
+    let nodes = Nodes::start(1, &SYNCED.replace(" }", ", max_file_store: 10000000 }"));
+    let server = serve(&nodes, "--dir shop");
+    server.ok("PUT /v1/stream/s", "1");
+    for (letter, bytes) in [("a", 6_000_000), ("b", 6_000_000), ("c", 4_500_000)] {
+        let summary = letter.repeat(bytes);
+        server.ok(&server.summary_request("s"), &summary);
+        assert!(server.ok("GET /v1/summary/s", "") == summary);
+    }
+}
