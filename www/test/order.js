@@ -73,7 +73,7 @@ export async function unawaitedCalls(log, seed, steps) {
     (at) => {
       const record = held[at];
       if (!record) return;
-      expect(`redact ${at}`, record.isRedacted ? "Gap" : undefined, log.redact(BigInt(at)));
+      expect(`redact ${at}`, record.isRedacted ? "Gap" : false, log.redact(BigInt(at)));
       record.isRedacted = true;
     },
     (at) => {

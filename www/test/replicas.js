@@ -2,8 +2,11 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
+import { once } from "node:events";
 import { cpSync, readFileSync, readdirSync, rmSync, writeFileSync } from "node:fs";
+import { request } from "node:http";
 import { join } from "node:path";
+import { text as readText } from "node:stream/consumers";
 import { after, afterEach, before } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -40,9 +43,12 @@ after(async () => {
  */
 export async function ask(method, path, json, more) {
   const headers = { authorization: `Bearer ${admin}`, "content-type": "application/json", ...more };
-  const answer = await fetch(`${server.url}v1/${path}`, { method, headers, body: json === undefined ? null : JSON.stringify(json) });
-  const text = await answer.text();
-  assert.ok(answer.ok, `${method} ${path}: ${text}`);
+  // Use a new connection. The pool of `fetch` can still hold one to a server that a test has restarted.
+  const body = JSON.stringify(json) ?? "";
+  const options = { method, headers: { ...headers, "content-length": Buffer.byteLength(body) }, agent: false };
+  const [answer] = await once(request(`${server.url}v1/${path}`, options).end(body), "response");
+  const text = await readText(answer);
+  assert.ok(answer.statusCode < 300, `${method} ${path}: ${text}`);
   return text && JSON.parse(text);
 }
 
