@@ -127,9 +127,11 @@ for (const [engine, startStore] of Object.entries({ local: undefined, nats: star
         backend.judge = judge;
         for (const text of ["", "1\n", "1\n2\n", "1\n2\n"]) {
           writeFileSync(lines, text);
-          await run(ada, ["append", `${servers[0]?.url}v1/stream/${stream}`, lines, "--resume"]);
+          await run(ada, ["append", `${servers[0]?.url}v1/stream/${stream}`, lines, "--resume", "--origin", "here"]);
         }
         assert.deepEqual((await read(stream)).map(({ value }) => atob(value)), ["1", "2"]);
+        const { files } = JSON.parse((await ok(ada, `POST positions/${stream}`, '{"origins":["here"]}')).text);
+        assert.deepEqual(files.map((/** @type {{ path: string }} */ { path }) => path), [lines]);
       }
     });
 

@@ -9,7 +9,7 @@ const MESSAGES: &str = "[1,2,3]";
 #[test]
 fn a_dry_run_that_is_off_changes_nothing_about_a_request() {
     let site = Site::new("native", &[]);
-    for value in ["false", "False", "0", "no", "OFF", "None", "null"] {
+    for value in ["false", "False", "0", "no", "OFF", "None", "null", ""] {
         site.create("a", &[], "");
         assert_eq!(
             site.append(&format!("a?dry_run={value}"), "1"),
@@ -23,6 +23,8 @@ fn a_dry_run_that_is_off_changes_nothing_about_a_request() {
         r#"{"dry_run":false}"#,
         r#"{"dry_run":0}"#,
         "dry_run=no",
+        r#"{"dry_run":""}"#,
+        "{dry_run:false}",
         "{}",
         "[",
         &large,
@@ -53,7 +55,13 @@ fn a_dry_run_in_the_body_of_a_deletion_is_refused() {
         "POST /v1/removed/removed",
         "POST /v1/compact/a",
     ] {
-        for body in [r#"{"dry_run": true}"#, r#"{"dryRun":"yes"}"#, "dry_run=1\n"] {
+        for body in [
+            r#"{"dry_run": true}"#,
+            r#"{"dryRun":"yes"}"#,
+            "dry_run=1\n",
+            "{dry_run:true}",
+            "--x\r\nContent-Disposition: form-data; name=\"dry_run\"\r\n\r\ntrue\r\n--x--",
+        ] {
             assert_eq!(
                 site.send(request, &[], body).status(),
                 400,

@@ -148,8 +148,8 @@ export class Presence {
       } catch (error) {
         this.#due ||= kind;
         const isFirst = this.#failures++ === 0;
-        // A viewer with a read-only token is still connected.
-        const isViewer = /** @type {{ status?: number }} */ (error)?.status === 403 && !this.#hasPosted;
+        // A viewer that may only read, because of its token or a proxy, is still connected.
+        const isViewer = [401, 403, 405].includes(/** @type {{ status: number }} */ (error)?.status) && !this.#hasPosted;
         if (isFirst && this.#isLive && !isViewer) attempt(() => this.#onConnectionError(this.#explain(error)));
       }
       await pause(Math.min(PAUSE_MS * 2 ** this.#failures, PAUSE_MS_MAX), this.#closed.signal);

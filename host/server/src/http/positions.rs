@@ -1,5 +1,7 @@
 //! Exchanges the positions of followed files with `proglog append --follow`.
 
+use std::collections::HashSet;
+
 use axum::response::Response;
 use proglog_engine::{numbers::FilesVersion, wire::without_bom};
 
@@ -26,7 +28,7 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
         let memory = &mut append_memory(0, 0).await?;
         objection = call.approve(about, Messages::default(), memory).await.err();
     }
-    let may_store = objection.is_none();
+    let is_refused = objection.is_some();
     let parse = |body: Vec<u8>| {
         let body = without_bom(&body);
         // Require an object: serde would also accept the fields as an array.
@@ -42,7 +44,7 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
     };
     let (request, memory): (positions::FollowerRequest, _) =
         call.parse_document(body, parse).await?;
-    // A backend may refuse or fail on every empty batch. That must not stop a follower, whose records carry positions too.
+    // A backend may refuse or fail on every empty batch. That must not stop a follower whose records it accepts.
     let is_of_follower = request.files.is_empty()
         || (request.files.iter()).any(|it| it.is_open || !it.mark.is_empty());
     objection.filter(|_| !is_of_follower).map_or(Ok(()), Err)?;
@@ -61,17 +63,24 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
                 log.flush()?;
             }
             let stored_id = |id: &str| owner.producer_id(id.into()).ok();
+            let mut request = request.clone();
+            if is_refused {
+                // Store only the positions of files with an accepted record, so that the backend still limits their size.
+                let accepted: HashSet<_> = state.record_producers().map(|it| it.0).collect();
+                (request.files)
+                    .retain(|it| stored_id(&it.id).is_some_and(|id| accepted.contains(&id)));
+            }
             Ok(positions::update(
                 engine,
                 Some(&state),
                 end,
                 log.home(),
-                request.clone(),
+                request,
                 now_ms,
                 &stored_id,
             )?)
         })?;
-        if let Some(changed) = changed.filter(|_| may_store) {
+        if let Some(changed) = changed {
             if let Some(stream) = &stream {
                 let bytes = serde_json::to_vec(&changed)
                     .map_err(|_| ServerError::Bug)?

@@ -14,7 +14,8 @@ use crate::{Outcome, ServerError, limits::budget::BUDGET};
 
 const SPELLINGS: [&str; 3] = ["dry_run", "dry-run", "dryRun"];
 /// How clients write that an option is off or not set.
-const OFF: [&str; 9] = [
+const OFF: [&str; 10] = [
+    "",
     "false",
     "f",
     "0",
@@ -34,7 +35,7 @@ pub(super) fn refuse_dry_run(head: &Parts) -> Outcome<()> {
     }
 }
 
-/// Consumes the body of a request whose route needs none. Ignores a body that is large, or neither JSON nor a form.
+/// Consumes the body of a request whose route needs none. Ignores a large body.
 pub(super) async fn refuse_dry_run_in_body(call: &mut Call) -> Outcome<()> {
     let upload = Upload {
         bytes_max: SMALL_BYTES,
@@ -50,13 +51,27 @@ pub(super) async fn refuse_dry_run_in_body(call: &mut Call) -> Outcome<()> {
             Value::String(text) => asks_for_dry_run(name, text),
             other => asks_for_dry_run(name, &other.to_string()),
         }),
+        Err(_) if body.0.iter().any(|it| b"{\"".contains(it)) => mentions_dry_run(&body.0),
         Err(_) => has_dry_run(body.0.trim_ascii()),
     };
     if is_dry_run { Err(refusal()) } else { Ok(()) }
 }
 
 fn has_dry_run(form: &[u8]) -> bool {
-    form_urlencoded::parse(form).any(|(name, value)| asks_for_dry_run(&name, &value))
+    form.split(|&byte| byte == b'&').any(|field| {
+        // A name without `=` is a flag that is on. An empty value comes from a variable that is not set.
+        let flag = (!field.contains(&b'=')).then_some("true");
+        let mut pair = form_urlencoded::parse(field);
+        pair.any(|(name, value)| asks_for_dry_run(&name, flag.unwrap_or(&value)))
+    })
+}
+
+/// Searches the words of a multipart form, or of JSON with a mistake, such as quotes that a shell has removed.
+fn mentions_dry_run(body: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(body);
+    let words = text.split(|it: char| !it.is_alphanumeric() && !"_-".contains(it));
+    let words = words.filter(|it| !it.is_empty());
+    (words.clone().zip(words.skip(1))).any(|(name, value)| asks_for_dry_run(name, value))
 }
 
 fn asks_for_dry_run(name: &str, value: &str) -> bool {

@@ -6,7 +6,10 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use proglog::format::FORMAT_FILE;
+use proglog::{
+    CopyOwner,
+    format::{FORMAT_FILE, base_in_name},
+};
 use proglog_engine::home::STREAMS;
 use serde::de::DeserializeOwned;
 
@@ -51,7 +54,7 @@ pub(crate) struct KnownFile {
 pub(crate) static FILES: &[KnownFile] = &[
     file(CONFIG_FILE, STAMPED).copied(
         |home, _| Config::of_log(home).map(drop),
-        "nothing if only one byte is wrong and the file has at most 2 KiB; otherwise the stream's expiry and retention, perhaps its content \
+        "nothing if only one byte is wrong; otherwise the stream's expiry and retention, perhaps its content \
          type, and the offsets that clients hold",
     ),
     file(checkpoint::FILE, STAMPED).inventoried(16).copied(
@@ -147,16 +150,24 @@ pub(crate) fn is_replaced(name: &str) -> bool {
 
 /// Returns whether proglog may have written a file with this name to a stream's directory.
 pub(crate) fn is_of_log(name: &str) -> bool {
-    let of_core = ["format", "lock", "outbox", "probe", "unfinished"];
-    is_replaced(name)
-        || name.starts_with(TAIL_FILE)
-        || name.starts_with(WITHDRAWN_CONFIG_FILE)
-        || name.contains(".damaged-")
-        || (name.strip_prefix("proglog."))
-            .is_some_and(|rest| of_core.iter().any(|it| rest.starts_with(it)))
+    let kept_copy = name.rsplit_once(".damaged-");
+    let kept_copy = kept_copy.filter(|(_, number)| number.parse::<u64>().is_ok());
+    let original = kept_copy.map_or(name, |it| it.0);
+    let others = [
+        FORMAT_FILE,
+        TAIL_FILE,
+        WITHDRAWN_CONFIG_FILE,
+        CopyOwner::MARK,
+        "proglog.lock",
+        "proglog.probe",
+    ];
+    let is_named = |other| matches!(original.strip_prefix(other), Some("" | ".new"));
+    let is_garbage = |suffix| base_in_name(name, suffix).is_some();
+    is_replaced(original)
+        || others.into_iter().any(is_named)
         || [".prepared", ".proglog.deleted"]
-            .iter()
-            .any(|it| name.ends_with(it))
+            .into_iter()
+            .any(is_garbage)
 }
 
 /// Removes the hidden [`manifest::SIGN`] if it is all that is left of a snapshot, as after `rm -rf DIR/*`. Call this before writing to
@@ -179,7 +190,7 @@ fn parses<T: DeserializeOwned>(home: &Home, file: &str) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use proglog::{CopyOwner, Unfinished};
+    use proglog::Unfinished;
 
     use super::*;
 
@@ -190,6 +201,19 @@ mod tests {
         for (names, expected) in [(own, true), (other, false)] {
             for name in names.split(' ') {
                 assert_eq!(is_replaced(name), expected, "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_erasure_deletes_only_the_files_of_proglog() {
+        let own = "0.store 0.store.damaged-1 summary.damaged-12 proglog.outbox.damaged-1 tail.new tail.new.new proglog.lock \
+                   stream.json.removed 7.prepared 18446744073709551615.proglog.deleted";
+        let other = "notes.damaged-disk.txt notes.damaged-1 proglog.format-notes.md proglog.locks.txt tail.newsletter \
+                     report.prepared stream.json.removed.bak";
+        for (names, expected) in [(own, true), (other, false)] {
+            for name in names.split(' ') {
+                assert_eq!(is_of_log(name), expected, "{name}");
             }
         }
     }

@@ -406,3 +406,18 @@ fn the_keys_of_a_lost_segment_stay_in_the_copy() {
     let outcome = (run(), &*values(&local(&to.path().join("streams/s"))));
     assert_eq!(outcome, (Ok(()), "13"));
 }
+
+#[test]
+fn an_emptied_log_is_continued_with_a_warning_that_it_may_be_unrelated() {
+    let [from, to] = [(); 2].map(|()| tempdir().unwrap());
+    let original = Log::open(&from, Options::new()).unwrap();
+    original.append_batch(["a", "b"]).unwrap();
+    original.close().unwrap();
+    let other = Log::open(&to, Options::new()).unwrap();
+    other.append("x").unwrap();
+    other.truncate_before(Offset(1)).unwrap();
+    other.close().unwrap();
+    let mut mirror = Mirror::new(local(from.path()), local(to.path()), Options::new());
+    catch_up(&mut mirror).unwrap();
+    assert!(mirror.warnings().concat().contains("the right destination"));
+}

@@ -2,7 +2,10 @@
 
 use proglog::{Frames, Offset};
 
-use super::{Pair, stored_id, warnings::INCOMPLETE};
+use super::{
+    Pair, stored_id,
+    warnings::{INCOMPLETE, UNRELATED},
+};
 use crate::{
     Error, ErrorKind, Result,
     copy::{joined, read_portion},
@@ -56,6 +59,10 @@ impl Pair {
             )));
         }
         let mut lacks_records = lowest < first && past_gaps(source, lowest) < first;
+        // A copy whose owner has removed all its records looks like any other emptied log.
+        if first == end && lacks_records && !self.is_related {
+            self.warnings.insert(UNRELATED);
+        }
         self.is_related |= first == end;
         while end > lowest.max(first) {
             let last = Offset(end.0 - 1);

@@ -7,8 +7,8 @@ pub(super) const MISSED_DELETIONS: &str = "may have keys that the original has d
 pub(super) const UNREDACTED: &str = "keeps records that the original has removed by redaction";
 pub(super) const INCOMPLETE: &str = "lacks records that the original has, and they are not copied again; for a complete \
     copy, mirror to a new name or directory";
-const UNRELATED: &str = "was not empty, and had no record or stream in common with the original; check that it is the \
-    right destination";
+pub(super) const UNRELATED: &str = "was not new, and had no record or stream in common with the original; check that it \
+    is the right destination";
 const LEFT_OVER: &str = "has streams that the original lacks, and redactions do not reach them; delete them if they are \
     not needed";
 
