@@ -192,7 +192,7 @@ test("in Node.js: a directory that the program opens", async () => {
 });
 
 test("what the manual shows can be done, and is as large as it says", async () => {
-  assert.equal(SHOWN.length, 24);
+  assert.equal(SHOWN.length, 25);
   const [start = "", more = "", node = ""] = SHOWN;
   const app = newApp("shown", `${start}\nglobalThis.outcome = \`\${offset} \${record.key.length} \${log.nextOffset}\`;`);
   await bundle(app, ["main.js"]);
@@ -203,6 +203,9 @@ test("what the manual shows can be done, and is as large as it says", async () =
   writeFileSync(join(app, "main.js"), node);
   run(process.execPath, ["main.js"], app);
   assert.match(run(PROGRAM, ["verify", "orders"], app), /^sound +1 record/);
+  const store = SHOWN.find((block) => block.includes('"colours"')) ?? assert.fail();
+  writeFileSync(join(app, "main.js"), store.replace('"proglog"', '"proglog/node"'));
+  assert.deepEqual([1, 2].map(() => run(process.execPath, ["main.js"], app)), ["blue\n", "blue\n"]);
 
   const server = await Server.start(join(scratch.path, "logs.example"));
   try {

@@ -13,8 +13,8 @@ use tempfile::tempdir;
 
 /// The environment variable that makes the test binary run an example. Its value is `IMPORT/EXAMPLE`.
 const CHILD: &str = "PROGLOG_EXAMPLES_CHILD";
-/// The sandbox cannot ship records.
-const ONLY_NATIVE: [&str; 1] = ["outbox"];
+/// The sandbox cannot ship records, and takes no storage backend.
+const ONLY_NATIVE: [&str; 2] = ["outbox", "power_cut"];
 
 macro_rules! examples {
     ($($name:ident),*) => {
@@ -42,12 +42,33 @@ macro_rules! examples {
     };
 }
 
-examples!(audit, follow, key_value, orders, subscribe);
+examples!(
+    audit,
+    bounded,
+    consumer,
+    errors,
+    follow,
+    key_value,
+    orders,
+    subscribe,
+    write_ahead
+);
 
 /// Commands that run one after the other in one directory, each with a part of its output.
-const COMMANDS: [(&str, &str); 12] = [
+const COMMANDS: [(&str, &str); 20] = [
     ("orders", "b\"sent\""),
     ("subscribe", "offset: 4, value: b\"paid\""),
+    ("consumer", "offset: 0, value"),
+    ("consumer", "offset: 6, value"),
+    ("errors", "stored at 0"),
+    ("errors", "stored at 1"),
+    ("bounded", "..Offset(100000)"),
+    ("write_ahead sky=grey checkpoint sea=green crash", "failed"),
+    ("write_ahead sky=blue", r#"{"sea": "green", "sky": "blue"}"#),
+    (
+        "write_ahead checkpoint",
+        r#"{"sea": "green", "sky": "blue"}"#,
+    ),
     ("key_value map set sky grey sea green", ""),
     ("key_value map set sky blue", ""),
     ("key_value map remove sea", ""),
