@@ -1,5 +1,7 @@
 // Saves a closing page's unanswered appends in localStorage. A closing page cannot wait for its worker, and localStorage is the only
 // synchronous storage. The next page that opens the log appends any of these records that are missing.
+//
+// A page that returns from the back/forward cache can repeat an append without a producer, if another page ended just after storing it.
 
 import { fromBase64, toBase64 } from "./base64.js";
 import { NOT_WRITTEN } from "./error.js";

@@ -1,4 +1,7 @@
 // Runs the seeded search, a randomized fault test of the replica (search/run.js). Checks that it finds planted bugs.
+//
+// With PROGLOG_EARLIER_SEEDS=N, which `make test-long` sets, a tab of version 0.4.0 manages a device's storage at times. It comes from
+// Git's history, unless PROGLOG_EARLIER_PACKAGE names a package's directory.
 
 import assert from "node:assert/strict";
 import { cpSync, existsSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";

@@ -1,5 +1,15 @@
-// Tests the log, the replica and the demo in WebKitGTK, also in the situations of an iPhone. docs/internals/testing.md says what
-// this shows about Safari. With PAGE=files, the demo comes from its source files.
+// Tests the log, the replica and the demo in WebKitGTK, also in the situations of an iPhone.
+// With PAGE=files, the demo comes from its source files.
+//
+// WebKitGTK is a port of Safari's engine to Linux. JavaScript, WebAssembly, module workers, Web Locks, BroadcastChannel, IndexedDB and the
+// file system's directories are WebKit's own. The rest is replaced:
+//
+// * WebKitGTK has no sync access handles. A stand-in keeps the bytes on the test's server, and imitates the locks and errors in WebKit's
+//   source. So nothing here shows the durability, speed or quota of Safari's files.
+// * SIGSTOP stands in for iOS suspending a tab, once the tab is idle. It does not show whether a tab has time to finish its work.
+// * SIGKILL stands in for iOS ending the storage process. It does not show what a real file keeps of a write in progress.
+// * libsoup makes the requests, over plain HTTP on loopback. That leaves out TLS, HTTP/2, a change of network, and WebKit's bug 322545,
+//   which holds back the end of a response and is not in 2.50.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";

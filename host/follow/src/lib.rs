@@ -5,7 +5,10 @@
 //!
 //! Every line of a file is appended once and in order, even if the follower or the log's server is killed, and
 //! regardless of how the file is rotated meanwhile. If the remaining files make that impossible, a *note* (a warning)
-//! names the file and says that lines may be missing or repeated. `docs/reference/limits.md` lists the few undetectable losses.
+//! names the file and says that lines may be missing or repeated. `docs/cli/files.md` lists the few undetectable losses.
+//! Two more are too rare for the manual: the intermediate target of a link that is switched twice while the command is stopped, if the
+//! first target was followed through another link; and the rest of a `copytruncate` copy, if the file is refilled with the same lines and
+//! then renamed or deleted before the next read.
 //!
 //! # Positions
 //!

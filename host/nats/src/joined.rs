@@ -5,6 +5,9 @@
 //! may then create or delete the log. Another server can always take the lease by writing the placeholder again: the
 //! version changes, so the former holder can no longer finish. Servers wait before taking a lease only to let a running
 //! creation finish.
+//!
+//! A former Raft leader may respond until all nodes follow its successor (`Term`). Until then, its refusals prove
+//! nothing, and each read of metadata is confirmed by a conditional write.
 
 mod catalog;
 

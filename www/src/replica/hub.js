@@ -2,6 +2,18 @@
 // In a browser it runs in the leader tab's worker, and serves all tabs. In Node.js it runs in the caller's thread.
 //
 // Only appends and removals block later calls. Each tab is responsible for ordering its own calls to a replica.
+//
+// * The confirmed log has the server's frames at the server's offsets, so its end is the cursor.
+// * The outbox has the device's records, whose offsets are their sequence numbers. Between them it has the replica's
+//   state, as JSON. The state is saved before a log is changed, and opening completes the change. After any storage
+//   error, the logs are reopened as after a crash.
+// * The catalogue lists a device's replicas, and marks a replica before its outbox gets a record. The device starts a
+//   *drain* for each closed replica with pending records, which sends them in the background.
+// * The shared log stores each small, kept replica that was never written to as one record, its *image*. A replica's
+//   own files take precedence, and are filled before its image is erased.
+//
+// A session's files are open only during synchronous tasks, because Chromium charges a megabyte of quota for each open
+// file. A logout first creates a mark, and a hub that finds the mark finishes the logout before any other call.
 
 import { ProglogError, sendError } from "../error.js";
 import { Calls } from "./calls.js";

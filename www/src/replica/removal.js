@@ -1,5 +1,7 @@
 // Removes the files of replicas. A logout first creates two empty logs, and removes them last: one has the time in its
 // name, and the other is its *mark*.
+//
+// On a full disk, removing a replica can evict other small kept documents that the device has not written to.
 
 import { CATALOGUE } from "./catalogue.js";
 import { recordsIn } from "./records.js";

@@ -1,5 +1,18 @@
 // Decides what a replica asks of its server. This is a state machine without I/O, like ../pushing.js: `pull` and `push`
 // yield steps, and are resumed with each step's result or error. online.js performs them.
+//
+// A record is pending until a pull returns it, recognized by `:source` and its id. An empty push detects whether the
+// server has already removed it. Every push names the last record that the server should have.
+//
+// If the server refuses the cursor, the replica truncates the confirmed log after the last frame that matches the
+// server's. The device's own records after that point are *doubted*: they count as lost unless they are pulled again
+// or were removed on purpose.
+//
+// Resent and rebased records get new sequence numbers, and are pushed with `If-Match`, so that a delayed request with
+// the originals cannot duplicate them. If a summary or gap may be hiding the original on the server, the record is
+// reported instead of being resent.
+//
+// When the stream's revision changes, the replica fetches `/v1/removals`, and rewrites both logs.
 
 import { Passing, isLoss, isTemporary } from "../answer.js";
 import { sendError } from "../error.js";

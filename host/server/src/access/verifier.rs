@@ -1,4 +1,7 @@
 //! Turns the token of a request into a [`Caller`], and makes short-lived tokens.
+//!
+//! Each caller has an *anchor*: a line of the tokens file, or a signing key. Revoking the anchor invalidates the caller, and wakes its
+//! live reads.
 
 use std::{future::ready, sync::Arc, thread};
 

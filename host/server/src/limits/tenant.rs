@@ -6,6 +6,9 @@
 //!
 //! A token from the tokens file can issue tokens for users. Each user is a tenant nested in the issuer, its *maker*.
 //! Requests, connections, live reads and memory are charged to both. Threads and storage are charged only to the maker.
+//!
+//! A new route is limited automatically. Only three cases need an explicit call: `follow` for a live read, `scope` for a spawned task, and
+//! `Budget::adopt` for a body that was read for several tenants.
 
 mod memory;
 mod rate;

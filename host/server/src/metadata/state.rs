@@ -3,6 +3,23 @@
 //! A *sender* gives its appends sequence numbers, so that retries do not duplicate. It is a `Producer-Id`, a source, or
 //! a *record producer*, whose id is in each record, such as a followed file. Appends, replays and imports all pass a
 //! request's [`Effect`] to [`State::apply`].
+//!
+//! * The state is derived from the records. A request stores its *effect* on the state in its last record, in reserved
+//!   headers or the `producer` field. After any failure, the state is derived again.
+//! * An effect is saved in `state.json` before its record is removed.
+//! * An append that a check refuses has no record, so its commit writes `state.json`. A clustered server then appends a
+//!   mark, which makes the other servers reload that file. A delayed attempt at the same append conflicts with the
+//!   mark.
+//! * A stream begins a new incarnation whenever offsets may be reused: at a truncation, and before the first append
+//!   after a start or a loss. `LockedLog::settle` also moves named readers that are past the end back to it.
+//! * One rename commits a summary, a creation or a deletion. A journal entry can also commit a creation. A truncation,
+//!   a redaction across forks, and the deletion of a stream with forks are committed when `stream.json` records them.
+//!   Recovery finishes them.
+//! * A snapshot or restore is marked as unfinished until all its files are durable, and `FsBackend` refuses a marked
+//!   directory.
+//!
+//! If an append's only record is damaged, a crash or a truncation can make the stream forget that append, even one that
+//! closed it.
 
 mod effect;
 mod refusals;

@@ -9,6 +9,8 @@
 //! | [`model`] | the requests, and the outcome of each if it runs alone |
 //! | [`history`] | compares each commit and each answer with the model |
 //! | [`run`] | chooses what happens |
+//!
+//! It has no retention, summaries, compaction, quotas or live readers. In a quarter of the seeds, statements take no time, as in a burst.
 
 mod catalog;
 mod changes;

@@ -2,6 +2,23 @@
 //!
 //! No server owns a stream. The registry is only a cache, so each request first [confirms](Clustered::confirm) its stream, and
 //! every change is conditional in the storage.
+//!
+//! `until_won` retries a change after a conflict. The traits `JoinedLog` and `JoinedHome` are the contract with the
+//! storage.
+//!
+//! * A request first *confirms* its log: it asks the storage for the end, and applies new records to the state.
+//! * A commit appends at the end that it knows. After a conflict, it reverts its effects and checks each request again.
+//!   If it has nothing to append, it confirms the log instead.
+//! * Metadata changes by compare-and-set, on one version for all files of a log. `state.json` only moves forward.
+//! * A creation holds a lease on the name, which another server may take after five seconds. The lease is a pending row
+//!   on PostgreSQL, and a placeholder in `stream.json` on NATS.
+//! * A deletion or expiry is a final block in the log, so it fences appends. A concurrent use cancels an expiry. Any
+//!   server that sees the block erases the stream, unless `forks.json` names a fork.
+//! * A truncation, redaction or compaction changes the log's `Edition`, so every server reloads the log. The first to
+//!   do so adjusts the metadata to a truncation. A redaction stays pending until no fork has a copy of the record.
+//! * An incarnation begins at a log's first use after a truncation, or in a new era. PostgreSQL issues them from one
+//!   counter. On NATS, a server takes the number from its clock, but above the last one issued.
+//! * Notifications only wake waiting servers. No response depends on them.
 
 pub(super) mod cache;
 pub(super) mod changes;

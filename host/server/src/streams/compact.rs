@@ -1,4 +1,6 @@
 //! Compacts a stream by key: on request, or automatically whenever its size has doubled.
+//!
+//! Requests that wait for a compaction can occupy all of a user's threads, and delay other users' maintenance of that stream.
 
 use std::time::Duration;
 

@@ -105,7 +105,7 @@ fn compare(
 struct Comparison<'a> {
     single: &'a Server,
     /// On NATS: the offsets of `/` at which only the single server begins a block. A joined server stores a shipment
-    /// in one block, and NATS removes whole blocks (see docs/reference/limits.md).
+    /// in one block, and NATS removes whole blocks (see docs/operate/nats.md).
     inside_blocks: Option<Vec<u64>>,
 }
 

@@ -1,5 +1,18 @@
 //! The read shared by all protocols. Finds the start offset, reads up to the visible end, and waits for new records or
 //! free memory.
+//!
+//! A protocol only supplies a `Format`.
+//!
+//! 1. The read takes the `View` that the last commit published: the visible end, the incarnations and the open engine.
+//!    A read at a stream's known end needs no thread and no open log.
+//! 2. It finds the start, checks the incarnation, and renders each record once it is verified. If a truncation began
+//!    meanwhile, it starts again.
+//! 3. The rendered bytes count toward the memory budget until they are sent. If no memory is free, the read drops them,
+//!    waits and starts again. A read of more than 1 MiB reserves its memory first.
+//!
+//! Live readers of the same records share a *round* (`live.rs`), which waits for the next `View` and takes these steps
+//! once for all of them. The log at `/` is also polled every 50 ms, because a program that embeds the server may append
+//! to it directly.
 
 use std::{
     pin::{Pin, pin},

@@ -2,6 +2,17 @@
 //!
 //! The streams' own files are the truth. A request finds its stream by name without the catalog, and each start compares
 //! the two (`comparison.rs`). Only a stream's last use is nowhere else. If that may be outdated, it becomes the present.
+//!
+//! * An append only marks its stream as changed. The next reader of the catalog updates the rows of such streams, and
+//!   gives each a new *position*.
+//! * The catalog's file is written within a second. It is written at once for a fork, for a use that the expiry's grace
+//!   period would not cover, and before a cursor names a new position.
+//! * Each row has a *stamp*, a hash of its files' sizes and times. The stamp is 0 while the server is changing them, so
+//!   a busy stream causes no further writes. At startup, a stamp that differs counts as a change and as a use.
+//! * Maintenance loads a stream before it removes anything.
+//! * Each row lists its stream's files. A file that disappears without a trace of its removal is reported as lost. An
+//!   outdated catalog causes only a warning.
+//! * Until the catalog knows all forks, a deleted stream stays in place, as if it had forks.
 
 mod audit;
 mod changes;

@@ -1,4 +1,6 @@
 //! Decides whether a destination can be continued as a copy. Nothing here writes to it.
+//!
+//! A truncation goes unnoticed if all of its offsets were reused and removed again between two runs. The copy then keeps the old records.
 
 use proglog::{Frames, Offset};
 

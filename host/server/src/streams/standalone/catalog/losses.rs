@@ -2,6 +2,9 @@
 //!
 //! The catalog is stored late, so it may have the row of a stream that was removed on purpose. The stream's renamed directory or the
 //! trace shows that, and `RemovalSpace::store_trace` stores the catalog before such a directory is deleted.
+//!
+//! A stream's newest files, summary or first segment can disappear unnoticed if that coincides with a crash, a start, or a command on its
+//! directory. A mirror keeps its copy of such a summary only until the stream is redacted or compacted, or the summary is withdrawn.
 
 use std::{
     collections::HashSet,

@@ -1,4 +1,6 @@
 //! Lets a command tell a running server that it has changed a closed stream's files, by an empty file in `streams.changed/`.
+//!
+//! If `streams/` is a symbolic link and a command appends through the link's target, the change feed misses that until the next start.
 
 use std::path::Path;
 

@@ -1,6 +1,8 @@
 //! Lists, brings back, redacts and erases the removed streams whose records a server still keeps.
 //!
 //! A removed stream with forks stays in its place. Any other is in [`RemovedFiles`](super::files::RemovedFiles).
+//!
+//! If the clock is set back, removed streams can be kept for longer, and their listed time of removal can be too late.
 
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, atomic::Ordering::SeqCst};
 
