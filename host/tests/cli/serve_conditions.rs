@@ -9,7 +9,7 @@ const MESSAGES: &str = "[1,2,3]";
 #[test]
 fn a_dry_run_that_is_off_changes_nothing_about_a_request() {
     let site = Site::new("native", &[]);
-    for value in ["false", "False", "0", "no", "OFF", "None", "null", ""] {
+    for value in ["false", "False", "0", "no", "OFF", "None", "null"] {
         site.create("a", &[], "");
         assert_eq!(
             site.append(&format!("a?dry_run={value}"), "1"),
@@ -60,6 +60,7 @@ fn a_dry_run_in_the_body_of_a_deletion_is_refused() {
             r#"{"dryRun":"yes"}"#,
             "dry_run=1\n",
             "{dry_run:true}",
+            r#"reason="old"&dry_run"#,
             "--x\r\nContent-Disposition: form-data; name=\"dry_run\"\r\n\r\ntrue\r\n--x--",
         ] {
             assert_eq!(

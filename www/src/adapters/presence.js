@@ -149,7 +149,7 @@ export class Presence {
         this.#due ||= kind;
         const isFirst = this.#failures++ === 0;
         // A viewer that may only read, because of its token or a proxy, is still connected.
-        const isViewer = [401, 403, 405].includes(/** @type {{ status: number }} */ (error)?.status) && !this.#hasPosted;
+        const isViewer = [403, 405].includes(/** @type {{ status: number }} */ (error)?.status) && !this.#hasPosted;
         if (isFirst && this.#isLive && !isViewer) attempt(() => this.#onConnectionError(this.#explain(error)));
       }
       await pause(Math.min(PAUSE_MS * 2 ** this.#failures, PAUSE_MS_MAX), this.#closed.signal);

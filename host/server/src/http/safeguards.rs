@@ -13,9 +13,8 @@ use super::{
 use crate::{Outcome, ServerError, limits::budget::BUDGET};
 
 const SPELLINGS: [&str; 3] = ["dry_run", "dry-run", "dryRun"];
-/// How clients write that an option is off or not set.
-const OFF: [&str; 10] = [
-    "",
+/// How clients write that an option is off or not set. An empty value is not among them: URL libraries turn `?dry_run` into `?dry_run=`.
+const OFF: [&str; 9] = [
     "false",
     "f",
     "0",
@@ -48,7 +47,7 @@ pub(super) async fn refuse_dry_run_in_body(call: &mut Call) -> Outcome<()> {
     };
     let is_dry_run = match serde_json::from_slice::<Map<String, Value>>(without_bom(&body.0)) {
         Ok(object) => object.iter().any(|(name, value)| match value {
-            Value::String(text) => asks_for_dry_run(name, text),
+            Value::String(text) => !text.is_empty() && asks_for_dry_run(name, text),
             other => asks_for_dry_run(name, &other.to_string()),
         }),
         Err(_) if body.0.iter().any(|it| b"{\"".contains(it)) => mentions_dry_run(&body.0),
@@ -58,12 +57,7 @@ pub(super) async fn refuse_dry_run_in_body(call: &mut Call) -> Outcome<()> {
 }
 
 fn has_dry_run(form: &[u8]) -> bool {
-    form.split(|&byte| byte == b'&').any(|field| {
-        // A name without `=` is a flag that is on. An empty value comes from a variable that is not set.
-        let flag = (!field.contains(&b'=')).then_some("true");
-        let mut pair = form_urlencoded::parse(field);
-        pair.any(|(name, value)| asks_for_dry_run(&name, flag.unwrap_or(&value)))
-    })
+    form_urlencoded::parse(form).any(|(name, value)| asks_for_dry_run(&name, &value))
 }
 
 /// Searches the words of a multipart form, or of JSON with a mistake, such as quotes that a shell has removed.
@@ -71,7 +65,8 @@ fn mentions_dry_run(body: &[u8]) -> bool {
     let text = String::from_utf8_lossy(body);
     let words = text.split(|it: char| !it.is_alphanumeric() && !"_-".contains(it));
     let words = words.filter(|it| !it.is_empty());
-    (words.clone().zip(words.skip(1))).any(|(name, value)| asks_for_dry_run(name, value))
+    (words.clone().zip(words.skip(1).chain([""])))
+        .any(|(name, value)| asks_for_dry_run(name, value))
 }
 
 fn asks_for_dry_run(name: &str, value: &str) -> bool {

@@ -150,8 +150,8 @@ pub(crate) fn is_replaced(name: &str) -> bool {
 
 /// Returns whether proglog may have written a file with this name to a stream's directory.
 pub(crate) fn is_of_log(name: &str) -> bool {
-    let kept_copy = name.rsplit_once(".damaged-");
-    let kept_copy = kept_copy.filter(|(_, number)| number.parse::<u64>().is_ok());
+    let kept_copy = name.trim_end_matches(".new").rsplit_once(".damaged-");
+    let kept_copy = kept_copy.filter(|(_, end)| *end == "journal" || end.parse::<u64>().is_ok());
     let original = kept_copy.map_or(name, |it| it.0);
     let others = [
         FORMAT_FILE,
@@ -208,7 +208,7 @@ mod tests {
     #[test]
     fn an_erasure_deletes_only_the_files_of_proglog() {
         let own = "0.store 0.store.damaged-1 summary.damaged-12 proglog.outbox.damaged-1 tail.new tail.new.new proglog.lock \
-                   stream.json.removed 7.prepared 18446744073709551615.proglog.deleted";
+                   1.store.damaged-journal 1.store.damaged-journal.new stream.json.removed 7.prepared 18446744073709551615.proglog.deleted";
         let other = "notes.damaged-disk.txt notes.damaged-1 proglog.format-notes.md proglog.locks.txt tail.newsletter \
                      report.prepared stream.json.removed.bak";
         for (names, expected) in [(own, true), (other, false)] {
