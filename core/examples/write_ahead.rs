@@ -23,11 +23,11 @@ impl Store {
             true => serde_json::from_slice(&fs::read("store/checkpoint")?)?,
             false => (Offset(0), Values::new()),
         };
-        if from < log.lowest_offset() || from > log.next_offset() {
+        if from > log.next_offset() {
             return Err("the checkpoint does not belong to this log".into());
         }
-        for record in log.scan(from..) {
-            let record = record?;
+        for offset in from.0..log.next_offset().0 {
+            let record = log.read(Offset(offset))?; // fails if the record is missing
             let key = str::from_utf8(record.key().unwrap_or_default())?;
             values.insert(key.into(), str::from_utf8(record.value())?.into());
         }

@@ -10,8 +10,7 @@
 //! creations, a stream's offsets may not show that. If it cannot even update a row, a deleted stream may count toward its owner's limits
 //! permanently, and replicas then treat older lost streams as deleted.
 //!
-//! Every statement checks the *database epoch*, which ends when the database restarts, is promoted or is restored,
-//! because commits may then be lost. An append locks the log's row but usually does not update it, because old row
+//! An append locks the log's row but usually does not update it, because old row
 //! versions would pile up behind any long transaction. Each change stores its transaction's id, and a cursor of the
 //! change feed holds a snapshot, so a commit that becomes visible late is not missed.
 

@@ -2,6 +2,9 @@
 //!
 //! The directory is marked as an unfinished copy before anything in it is removed, and until the copy is durable. So an
 //! interruption leaves the old state, the new one, or a directory that all programs refuse until the restore is repeated.
+//!
+//! A full restore leaves the server's stray logs in place, unless the snapshot has a log at the same path. If the server's catalog is
+//! missing or unreliable, it also discards those that are named like streams.
 
 pub(crate) mod staging;
 mod unpack;

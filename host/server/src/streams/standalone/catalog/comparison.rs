@@ -2,6 +2,10 @@
 //!
 //! A few streams are compared at the start. For many, `Standalone::sweep` does the work in steps, and a request that needs a
 //! [`Stage`] helps it. Requests by name need none.
+//!
+//! Listings and requests for deleted or expired streams wait until `streams/` is listed. If the catalog is missing or outdated, that
+//! includes reading every stream's settings. Redactions and retention by age wait for the end, and the change feed does not report
+//! `upToDate` before it. Until then, a listing can show an outdated end offset for a stream that another program has written to.
 
 use std::{
     collections::{BTreeMap, HashMap},
