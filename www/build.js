@@ -53,9 +53,8 @@ const growth = sizeOf("proglog_bg.wasm") - GZIPPED_BYTES;
 sizeOf("proglog_wasi.wasm");
 sizeOf("inline.js");
 sizeOf("replica.js");
-console.log(`The browser's module, gzipped, is ${Math.abs(growth)} bytes ${growth < 0 ? "smaller" : "larger"} than GZIPPED_BYTES in build.js`);
 if (growth > GROWTH_BYTES_MAX) {
-  console.error("the module has grown too much; make it smaller or, if the growth is intended, raise GZIPPED_BYTES in build.js");
+  console.error(`the module has grown by ${growth} bytes; make it smaller or, if the growth is intended, raise GZIPPED_BYTES in build.js`);
   process.exitCode = 1;
 }
 await checkReplicaSize();

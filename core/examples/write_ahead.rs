@@ -18,9 +18,9 @@ struct Store {
 impl Store {
     /// Loads the checkpoint, and replays the changes that came after it.
     fn open() -> Result<Self, Box<dyn Error>> {
-        let log = Log::open("store/log", Options::new())?;
-        let (from, mut values) = match Path::new("store/checkpoint").try_exists()? {
-            true => serde_json::from_slice(&fs::read("store/checkpoint")?)?,
+        let log = Log::open("data/log", Options::new())?;
+        let (from, mut values) = match Path::new("data/checkpoint").try_exists()? {
+            true => serde_json::from_slice(&fs::read("data/checkpoint")?)?,
             false => (Offset(0), Values::new()),
         };
         if from > log.next_offset() {
@@ -43,12 +43,12 @@ impl Store {
     /// Saves all values, and then removes the records that they replace.
     fn checkpoint(&self) -> Result<(), Box<dyn Error>> {
         let end = self.log.next_offset();
-        let mut file = fs::File::create("store/checkpoint.new")?;
+        let mut file = fs::File::create("data/checkpoint.new")?;
         file.write_all(&serde_json::to_vec(&(end, &self.values))?)?;
         file.sync_all()?;
-        fs::rename("store/checkpoint.new", "store/checkpoint")?;
+        fs::rename("data/checkpoint.new", "data/checkpoint")?;
         #[cfg(unix)]
-        fs::File::open("store")?.sync_all()?; // makes the rename durable
+        fs::File::open("data")?.sync_all()?; // makes the rename durable
         Ok(self.log.truncate_before(end)?)
     }
 }
