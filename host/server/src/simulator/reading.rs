@@ -246,6 +246,15 @@ impl Reader {
         }
         // The bounds must match exactly only if the log did not change during the read.
         let (end, is_exact) = (self.end(log), self.states.len() == 1);
+        // The offset after a record that only closes the stream means the end too. A final summary can have it.
+        let at_end = Bookmark::plain(end);
+        let is_after_close =
+            from.origin.is_none() && (end..=log.slots.len()).contains(&from.offset);
+        let from = if is_after_close && !self.is_of_records() {
+            &at_end
+        } else {
+            from
+        };
         require(
             self.named.is_none() || !log.has_damaged_readers,
             || "a damaged position is used",

@@ -182,6 +182,10 @@ impl<'a> Client<'a> {
         }
         let mut bodies = Vec::from(BEGINNINGS.map(|it| (it.into(), Ending::Cut)));
         bodies.push((BEGINNINGS[0].into(), Ending::Stalled));
+        // These routes search a small body for `dry_run`, and ignore a large one.
+        if self.method == Method::DELETE || self.path.starts_with("/v1/removed/") {
+            return bodies;
+        }
         let lists = ["[", r#"{"files":["#].map(|it| it.to_owned() + &"{},".repeat(ITEMS));
         bodies.extend(lists.map(|it| (it.into(), Ending::Complete)));
         bodies
