@@ -303,10 +303,34 @@ impl Audit<'_> {
                 || "retention by age does not keep up",
             )?;
         }
+        if retain_ms.is_some() {
+            self.final_summary(name, log, lowest)?;
+        }
         (log.lowest, log.removable, log.used_ms.1) = (lowest, lowest, time.now_ms);
         log.sync_to(lowest);
         log.summary.take_if(|it| it.offset < lowest);
         Ok(())
+    }
+
+    /// Checks that a summary of all messages moves past the closing record before that record expires.
+    fn final_summary(&mut self, name: Name, log: &mut Log, lowest: usize) -> Result<(), String> {
+        let (end, next) = (log.end(), log.slots.len());
+        let may_go = log.removable > end || log.settings.retain_bytes.is_some() || log.has_damage();
+        let Some(summary) = (log.summary.as_mut()).filter(|it| it.offset == end && end < next)
+        else {
+            return Ok(());
+        };
+        if self
+            .ask(Call::new("GET", path("summary", name)))
+            .number(NEXT)
+            == Some(next)
+        {
+            summary.offset = next;
+        }
+        require(
+            summary.offset >= lowest || may_go,
+            || "a final summary expires",
+        )
     }
 
     fn records(&mut self, name: Name, log: &mut Log) -> Result<(), String> {

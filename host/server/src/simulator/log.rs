@@ -413,6 +413,15 @@ impl Log {
         }
     }
 
+    /// Returns the end for the offset after a record that only closes the stream. A final summary can have that offset.
+    pub(super) fn resolved(&self, bookmark: &Bookmark) -> Bookmark {
+        let is_after_close = self.end() < bookmark.offset && bookmark.offset == self.slots.len();
+        match is_after_close && bookmark.origin.is_none() {
+            true => Bookmark::plain(self.end()),
+            false => bookmark.clone(),
+        }
+    }
+
     /// Returns whether the server may accept `bookmark`, and whether it must. It may if the preceding message is still
     /// the one that the reader saw.
     pub(super) fn accepts(&self, bookmark: &Bookmark) -> (bool, bool) {

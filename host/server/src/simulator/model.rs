@@ -360,8 +360,9 @@ impl Model {
                 (None, Some(it)) if !it.has_damaged_config => return vec![refused(status(&[409]))],
                 (None, _) => return vec![refused(self.refusal(fork.source).unwrap())],
             };
-            let offset = fork.at.as_ref().map_or(source.end(), |at| at.offset);
-            let (may, must) = (fork.at.as_ref()).map_or((true, true), |at| source.accepts(at));
+            let at = fork.at.as_ref().map(|at| source.resolved(at));
+            let offset = at.as_ref().map_or(source.end(), |at| at.offset);
+            let (may, must) = at.as_ref().map_or((true, true), |at| source.accepts(at));
             let part = source.slots[..source.end()].get(offset..offset + fork.messages);
             let is_whole = |part: &&[Slot]| {
                 let is_fit = |it: &Slot| {
@@ -374,8 +375,9 @@ impl Model {
             };
             let part = part.filter(is_whole).filter(|_| may);
             let may_lack = offset < source.lowest || source.may_lack(offset);
-            let lacks_history =
-                source.is_summarized(offset) && (source.lowest > 0 || source.may_lack(0));
+            let lacks_history = offset < source.end()
+                && source.is_summarized(offset)
+                && (source.lowest > 0 || source.may_lack(0));
             let part =
                 part.filter(|_| !(lacks_history && source.lowest > 0 && source.has_sure_summary()));
             if part.is_none_or(|it| !it.iter().all(Slot::is_sound))
@@ -410,7 +412,12 @@ impl Model {
                 slot.is_forgettable |= !slot.is_sound() || source.may_lack(at);
             }
             (log.source, log.vouches_from) = (Some(source.id), source.vouches_from);
-            log.summary = source.summary.clone().filter(|it| it.offset <= offset);
+            // A summary after the closing record is also the state at the end.
+            let summary = source.summary.clone().map(|it| Summary {
+                offset: it.offset.min(source.end()),
+                ..it
+            });
+            log.summary = summary.filter(|it| it.offset <= offset);
             may_lack_summary = log.summary.is_some() && !source.has_sure_summary();
             log.lowest = source.lowest.min(offset);
             log.removable = (0..offset).filter(|&it| source.may_lack(it)).count();

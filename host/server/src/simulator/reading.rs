@@ -246,14 +246,11 @@ impl Reader {
         }
         // The bounds must match exactly only if the log did not change during the read.
         let (end, is_exact) = (self.end(log), self.states.len() == 1);
-        // The offset after a record that only closes the stream means the end too. A final summary can have it.
-        let at_end = Bookmark::plain(end);
-        let is_after_close =
-            from.origin.is_none() && (end..=log.slots.len()).contains(&from.offset);
-        let from = if is_after_close && !self.is_of_records() {
-            &at_end
-        } else {
+        let resolved = log.resolved(from);
+        let from = if self.is_of_records() {
             from
+        } else {
+            &resolved
         };
         require(
             self.named.is_none() || !log.has_damaged_readers,
