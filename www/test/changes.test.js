@@ -258,6 +258,25 @@ test("a stream that is restored alone is rebuilt", async () => {
   assert.deepEqual(store.texts(), { a: "0" });
 });
 
+test("a closed stream is rebuilt only if a restore has opened it again", async () => {
+  for (const name of "abcd") await send("PUT", `stream/${name}`, "0");
+  await send("POST", "stream/d", "1");
+  await catchUp();
+  await send("POST", "stream/d", undefined, CLOSED);
+  await send("DELETE", "records/d?before=1");
+  proglog("snapshot", data, `${data}-copy`);
+  for (const name of "abc") await send("POST", `stream/${name}`, undefined, CLOSED);
+  await catchUp();
+  await server.stop();
+  proglog("restore", `${data}-copy`, "--dir", data);
+  await serve();
+  await send("POST", "stream/b", "1");
+  await send("POST", "stream/c", "1", CLOSED);
+  await catchUp();
+  assert.deepEqual([store.texts(), store.dropped.sort()], [{ a: "0", b: "0 1", c: "0 1", d: "0 1" }, ["a", "b", "c"]]);
+  assert.deepEqual([..."abcd"].map((name) => store.rows.get(name)?.isClosed), [false, false, true, true]);
+});
+
 /** Shortens the bookmarks to those of version 0.4.0. */
 function ageBookmarks() {
   for (const row of store.rows.values()) row.bookmark = row.bookmark.replace(/ ;.*/, "");

@@ -176,7 +176,9 @@ export class Follower {
     // A restore can bring back records that were removed before the store began to read.
     // Version 0.4.0 saved no `lowest`. Read its streams again after any sign of a restore, if that loses no record.
     const mayLack = lowest ? change.lowestOffset < backlog.lowest : change.lowestOffset === 0 && (this.#named || end === endOf(change));
-    if (!bookmark || revision !== change.revision || mayLack) await this.#rebuild(backlog);
+    // A restore can also open a closed stream again, without changing its revision.
+    const isReopened = end.endsWith(" closed") && end !== endOf(change);
+    if (!bookmark || revision !== change.revision || mayLack || isReopened) await this.#rebuild(backlog);
     else if (end === endOf(change) && !damaged) return;
     if (!change.removal) this.#behind.set(stream, backlog);
   }
