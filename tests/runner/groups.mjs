@@ -47,6 +47,7 @@ export const GROUPS = {
     shortened: {
       crash: /^(short_|seeded_|)workloads_survive_every_stop/,
       log: /^gap_frames::every_flipped_bit_is_seen$/,
+      restores: /^every_snapshot_restores/,
       subjects: /^garbage::/,
     },
     files: ["search"],

@@ -18,6 +18,7 @@ export const LONG_RUST = [
   [/^crash::(.*seeded_|workloads_)/, { CRASH_ROUNDS: 2 }],
   [/^failing_disk::/, { FAILING_DISK_ROUNDS: 25 }],
   [/^log::/, { REST_ROUNDS: 8000 }],
+  [/^restores::/, { RESTORE_ROUNDS: 3000, RESTORE_FAULT_ROUNDS: 10 }],
   [/^races::/, { RACES_SECONDS: 5 }],
   [/^opfs::/, {}],
   [/^proglog::/, { AWAITED_ROUNDS: 3000 }],

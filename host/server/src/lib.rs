@@ -39,7 +39,7 @@ pub use streams::{StreamLimits, Streams};
 #[doc(hidden)]
 pub use tools::backup::{
     restore::{
-        Restore, restore_archive, restore_with,
+        Restore,
         staging::{check_not_unpacking, remove_unpacked},
     },
     snapshot::archive::{Archived, write_archive},

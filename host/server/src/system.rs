@@ -123,6 +123,14 @@ pub(crate) fn set_owner(path: &Path, user: Option<u32>, group: Option<u32>) -> i
     Ok(())
 }
 
+/// Creates a symbolic link to a directory.
+pub(crate) fn link_to_directory(target: &Path, link: &Path) -> io::Result<()> {
+    #[cfg(unix)]
+    return std::os::unix::fs::symlink(target, link);
+    #[cfg(windows)]
+    std::os::windows::fs::symlink_dir(target, link)
+}
+
 pub(crate) fn is_root() -> bool {
     #[cfg(unix)]
     return rustix::process::geteuid().is_root();

@@ -267,7 +267,7 @@ fn neither_command_needs_room_for_a_second_copy() {
     let archive = archive_of(&site.dir);
     site.stop();
     let (code, said) = restore(&archive, &site.dir, &[]);
-    assert!(code == 4 && said.contains("does not fit"), "{said}");
+    assert!(code == 4 && said.contains("it needs 7"), "{said}");
     assert_restores(&archive, &site.dir, &["--stream", "small"]);
     assert_eq!(stored(&site.dir, "large").len(), 1);
 

@@ -7,13 +7,14 @@ use rustix::process::Signal;
 
 use crate::{
     crowd::{Crowd, stored},
-    program::{files, flip_a_bit, on_both_engines},
+    program::{NewLog, files, flip_a_bit, on_both_engines, printed, proglog},
     serve_removal::Mounted,
     served::Site,
 };
 
 on_both_engines!(
-    everything_is_put_back_and_the_journal_is_discarded,
+    everything_is_put_back_after_a_crash,
+    the_streams_that_a_restore_replaces_are_kept,
     one_stream_is_put_back_and_the_replaced_one_is_kept,
     a_replaced_stream_is_the_last_removed_although_the_clock_was_set_back,
     the_guides_restore_works_on_a_mount_point,
@@ -41,7 +42,7 @@ fn with_snapshot(engine: &str) -> (Site, std::path::PathBuf) {
     (site, snapshot)
 }
 
-fn everything_is_put_back_and_the_journal_is_discarded(engine: &str) {
+fn everything_is_put_back_after_a_crash(engine: &str) {
     let (mut site, snapshot) = with_snapshot(engine);
     let cursor = site.get("a").header("stream-next-offset").to_owned();
     let (key, notes) = (
@@ -76,8 +77,7 @@ fn everything_is_put_back_and_the_journal_is_discarded(engine: &str) {
         .for_each(|it| fs::write(it, "{}").unwrap());
     let (code, said) = site.run("restore", &[&snapshot, &"--dir", &site.dir]);
     // The crowd's streams are named if a checkpoint has given them directories.
-    let is_warning =
-        |it: &&str| it.contains("discarding the streams") && !it.contains("incomplete");
+    let is_warning = |it: &&str| it.contains("removed the streams") && !it.contains("incomplete");
     let lines = Vec::from_iter(said.lines().filter(|it| !is_warning(it)));
     assert_eq!(
         (code, lines),
@@ -101,6 +101,71 @@ fn everything_is_put_back_and_the_journal_is_discarded(engine: &str) {
         site.run("tail", &[&snapshot.join("streams/a")]).1,
         "\"saved\"\n"
     );
+}
+
+fn the_streams_that_a_restore_replaces_are_kept(engine: &str) {
+    let (mut site, snapshot) = with_snapshot(engine);
+    for name in ["newer", "deleted"] {
+        site.create(name, &[], &format!("{name:?}"));
+    }
+    site.ok("DELETE /v1/stream/deleted", "");
+    site.end(Signal::KILL);
+    let said = succeed(&site, "restore", &[&snapshot, &"--dir", &site.dir]);
+    assert!(
+        said.contains(r#"snapshot: "newer"; `proglog undelete`"#),
+        "{said}"
+    );
+    site.start();
+    // A client that has a copy must learn that the stream was lost, and not deleted.
+    let absence = site.get("newer");
+    assert_eq!(absence.status(), 404);
+    assert!(
+        absence.0.body().contains(r#""removedLife":0"#),
+        "{}",
+        absence.0.body()
+    );
+    let removed_ms = site.ok("GET /v1/removed?prefix=a", "")["streams"][0]["removed_ms"].clone();
+    site.ok("DELETE /v1/stream/a", "");
+    for request in ["newer", "deleted", &format!("a?removed_ms={removed_ms}")] {
+        site.ok(&format!("POST /v1/removed/{request}"), "");
+    }
+    assert_eq!(
+        ["newer", "deleted", "a"].map(|it| site.read(it)),
+        [r#"["newer"]"#, r#"["deleted"]"#, r#"["saved","later"]"#]
+    );
+    // A redaction also reaches the replaced stream.
+    succeed(&site, "redact", &[&site.url("shop/b"), &"0"]);
+    assert_eq!(
+        site.ok("GET /v1/removed?prefix=shop", "")["streams"],
+        serde_json::json!([])
+    );
+    site.stop();
+    succeed(&site, "verify", &[&site.dir]);
+}
+
+#[test]
+fn a_stream_that_vanishes_after_a_restore_is_a_loss() {
+    let (mut site, snapshot) = with_snapshot("native");
+    site.stop();
+    succeed(&site, "restore", &[&snapshot, &"--dir", &site.dir]);
+    fs::remove_dir_all(site.file("a", "")).unwrap();
+    let (code, said) = site.run("verify", &[&site.dir]);
+    assert!(code == 1 && said.contains("MISSING"), "{said}");
+}
+
+#[test]
+fn a_log_that_ends_in_an_empty_segment_is_restored() {
+    let log = NewLog::new("native");
+    let snapshot = log.path().join("snapshot");
+    log.append(&[], b"a\nb\n");
+    printed(log.verb("redact", &[&"0"]), b"");
+    printed(log.verb("snapshot", &[&snapshot]), b"");
+    log.append(&[], b"c\n");
+    printed(
+        proglog("native", "restore", &[&snapshot, &"--dir", &log.dir]),
+        b"",
+    );
+    assert_eq!(log.all(&[]), b"b\n");
 }
 
 fn one_stream_is_put_back_and_the_replaced_one_is_kept(engine: &str) {
@@ -303,7 +368,29 @@ fn the_directory_may_be_new_or_link_to_its_streams() {
 }
 
 #[test]
-fn files_that_another_snapshot_shares_do_not_count_as_room() {
+fn the_streams_may_be_on_a_disk_of_their_own() {
+    let (mut site, snapshot) = with_snapshot("native");
+    site.stop();
+    let Some(_mounted) = Mounted::tmpfs(&site.dir.join("streams"), "size=4m") else {
+        return;
+    };
+    shell(&site, "tar -cf all.tar -C snapshot .");
+    for from in [snapshot, site.beside("all.tar")] {
+        succeed(&site, "restore", &[&from, &"--dir", &site.dir]);
+        succeed(
+            &site,
+            "restore",
+            &[&from, &"--dir", &site.dir, &"--stream", &"a"],
+        );
+        assert!(!site.dir.join("streams/.restoring").exists());
+        site.start();
+        assert_eq!([site.read("a"), site.read("shop/b")], [r#"["saved"]"#; 2]);
+        site.stop();
+    }
+}
+
+#[test]
+fn a_snapshot_that_does_not_fit_beside_the_data_changes_nothing() {
     let Some((_mounted, mut site)) =
         Site::on_tmpfs("native", "size=12m", &["--segment-bytes-max", "256K"])
     else {
@@ -314,14 +401,15 @@ fn files_that_another_snapshot_shares_do_not_count_as_room() {
     (0..28).for_each(|_| assert_eq!(site.append("a", &message), 204));
     site.end(Signal::TERM);
     let other_disk = tempfile::tempdir().unwrap();
-    let (snapshot, before) = (other_disk.path().join("snapshot"), site.beside("before"));
-    for copy in [&snapshot, &before] {
-        assert_eq!(site.run("snapshot", &[&site.dir, copy]).0, 0);
-    }
+    let snapshot = other_disk.path().join("snapshot");
+    succeed(&site, "snapshot", &[&site.dir, &snapshot]);
     let (code, said) = site.run("restore", &[&snapshot, &"--dir", &site.dir]);
-    assert!(code == 4 && said.contains("nothing was restored"), "{said}");
-    fs::remove_dir_all(before).unwrap();
-    assert_eq!(site.run("restore", &[&snapshot, &"--dir", &site.dir]).0, 0);
+    assert!(code == 4 && said.contains("it needs 7"), "{said}");
+    assert_eq!(stored(&site.dir, "a").len(), 28);
+    // This is what the error advises.
+    shell(&site, "rm -r data/*.store data/*.index data/streams");
+    succeed(&site, "restore", &[&snapshot, &"--dir", &site.dir]);
+    assert_eq!(stored(&site.dir, "a").len(), 28);
 }
 
 fn the_guides_restore_works_on_a_mount_point(engine: &str) {
@@ -640,7 +728,7 @@ fn stray_logs_are_named_and_spoil_no_backup() {
         append_directly(&site.dir.join(stray), &["1"]);
     }
     let [copy, archive] = ["copy", "copy.tar"].map(|it| site.beside(it));
-    let mut command = crate::program::proglog("native", "snapshot", &[&site.dir, &"-"]);
+    let mut command = proglog("native", "snapshot", &[&site.dir, &"-"]);
     let output = command.output().unwrap();
     assert!(output.status.success());
     fs::write(&archive, &output.stdout).unwrap();

@@ -20,11 +20,14 @@ use crate::{
     log::JournalLimits,
     metadata::{config::Config, manifest},
     storage::{
-        directory::ServerDirectory,
-        home::{CONFIG_FILE, disk::Disk},
+        directory::{Entry, ServerDirectory},
+        home::{
+            CONFIG_FILE,
+            disk::{Disk, failed},
+        },
     },
     tools::backup::{
-        restore::{replace_all, replace_stream},
+        restore::{staging, swap},
         snapshot::Source,
     },
 };
@@ -165,13 +168,39 @@ impl Simulation {
             runtime.enter(),
             [SNAPSHOT, DIRECTORY].map(|it| home(&self.disk, it)),
         );
-        let Some(name) = only else {
-            let streams = ServerDirectory(&from).streams()?;
-            let streams = Vec::from_iter(streams.iter().map(|it| it.path().unwrap().to_owned()));
-            return replace_all(&from, &streams, &to, &|_, _| (), &|_| Ok(()));
+        let path = format!("{DIRECTORY}/{}", staging::DIRECTORY);
+        let remove_staged = || match self.disk.exists(path.as_ref())? {
+            true => self.disk.remove(path.as_ref()),
+            false => Ok(()),
         };
-        let stream = home(&self.disk, &format!("{SNAPSHOT}/streams/{name}"));
-        replace_stream(&stream, &Config::read(&stream)?.unwrap(), &to, &|_| Ok(()))
+        remove_staged().map_err(|it| failed("remove", path.as_ref(), &it))?;
+        let staged = home(&self.disk, &path);
+        if let Some(name) = only {
+            let stream = home(&self.disk, &format!("{SNAPSHOT}/streams/{name}"));
+            staging::copy_stream(&stream, &staged)?;
+            swap::replace_stream(&staged, &Config::read(&stream)?.unwrap(), &to)?;
+        } else {
+            let streams = ServerDirectory(&from).streams()?;
+            let paths = Vec::from_iter(streams.iter().map(|it| it.path().unwrap().to_owned()));
+            staging::copy_all(&from, &paths, &staged, &|_, _| ())?;
+            swap::replace_all(
+                &staged,
+                &streams.iter().map(Entry::directory_name).collect(),
+                &to,
+            )?;
+        }
+        // Ignore errors, as a real restore does.
+        let _ = remove_staged();
+        Ok(())
+    }
+
+    /// Returns the directories of the removed streams.
+    fn removed_directories(&self) -> Vec<Entry> {
+        let mut entries = ServerDirectory(&home(&self.disk, DIRECTORY))
+            .scan()
+            .unwrap();
+        entries.retain(|it| it.removed().is_some());
+        entries
     }
 
     /// If `is_struck`, a fault interrupts the first attempt.
@@ -192,6 +221,12 @@ impl Simulation {
         }
         (self.restore_files(None)).or_else(|it| violation("a restore fails", it))?;
         self.disk.volume().cut_power(random.u64(..1 << 32));
+        // The model knows only the snapshot's streams, so erase those that the restore has kept.
+        for kept in self.removed_directories() {
+            let path = kept.path().unwrap();
+            self.disk.remove_directory(path).unwrap();
+            self.disk.sync_directory(path.parent().unwrap()).unwrap();
+        }
         self.disk.remove_directory(SNAPSHOT.as_ref()).unwrap();
         self.disk.sync_directory("/".as_ref()).unwrap();
         self.former.clear();
@@ -301,6 +336,19 @@ fn an_interrupted_restore_leaves_the_old_state_or_the_new_one_or_is_refused() {
                     None => refusals += 1,
                 }
                 simulation.restore_files(only).expect(&what);
+                if only.is_none() && matches!(fault, DiskFault::Crash) {
+                    // The journal had the newest records of `a` and `b`, and all of `d`.
+                    let has_new = |it: &&Entry| {
+                        let store = simulation.disk.read(&it.path().unwrap().join("0.store"));
+                        store.is_ok_and(|it| it.windows(3).any(|it| it == b"new"))
+                    };
+                    let kept = simulation
+                        .removed_directories()
+                        .iter()
+                        .filter(has_new)
+                        .count();
+                    assert_eq!(kept, 3, "{what}");
+                }
                 assert_eq!(served(simulation).expect(&what), after, "{what}");
             }
             if !was_struck {

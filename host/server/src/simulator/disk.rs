@@ -210,14 +210,18 @@ impl Disk for SimulatedDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let ((directory, old), (_, new)) = (self.parent(from)?, self.parent(to)?);
+        let ((directory, old), (target, new)) = (self.parent(from)?, self.parent(to)?);
+        let rename = |old: &str, new: &str| match target.number == directory.number {
+            true => directory.rename(old, new),
+            false => directory.move_to(old, &target, new),
+        };
         if self.volume().find(from).is_err() {
-            return directory.rename(old, new);
+            return rename(old, new);
         }
         if (self.volume().files(to)).is_ok_and(|files| !files.list().unwrap().is_empty()) {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
         }
-        directory.rename(&format!("{old}/"), &format!("{new}/"))
+        rename(&format!("{old}/"), &format!("{new}/"))
     }
 
     fn remove_file(&self, file: &Path) -> io::Result<()> {
@@ -417,6 +421,19 @@ impl LogDirectory {
             true => Ok(volume),
             false => Err(io::ErrorKind::NotFound.into()),
         }
+    }
+
+    /// Moves a synced file to another directory. Each name changes durably only when its directory is synced.
+    fn move_to(&self, old: &str, target: &Self, new: &str) -> io::Result<()> {
+        let content = self.files.get(old).ok_or(io::ErrorKind::NotFound)?;
+        self.volume()?.change(self.number, 0, || {
+            self.files.remove(old)?;
+            let file = target.files.open(".moving", Access::Create)?;
+            file.set_len(0)?;
+            file.write_at(&content, 0)?;
+            file.sync()?;
+            target.files.rename(".moving", new)
+        })
     }
 }
 

@@ -22,8 +22,8 @@ use crate::{
 
 /// The file with which a restore tests whether it can move files into `streams/`.
 pub(crate) const PROBE: &str = ".probe";
-/// The prefixes of proglog's own names in `streams/` that are not entries.
-const INTERNAL: [&str; 2] = [JournalOwner::DIRECTORY, ".tail-"];
+/// Where a restore copies the streams to, if `streams/` is a mount of its own. Not an entry.
+pub(crate) const RESTORING: &str = ".restoring";
 /// Keeps what [`move_out`] has moved. No stream's directory has a capital letter.
 const STRAYS: &str = "Strays";
 
@@ -83,7 +83,7 @@ impl ServerDirectory<'_> {
         (homes.into_iter()).try_for_each(|it| Home::of(it).check_format())
     }
 
-    /// Durably removes the logs with these names, and the server's own files among them, such as the journal. Keeps
+    /// Durably removes the logs with these names, and the journal. Keeps
     /// `streams/` itself, which may be a mount point. Does nothing in a cluster.
     pub(crate) fn clear(self, logs: &BTreeSet<String>) -> Result<()> {
         let Some((disk, server)) = self.0.disk.as_deref().zip(self.0.backend.path()) else {
@@ -97,10 +97,7 @@ impl ServerDirectory<'_> {
             // The listing shows a stream called `1.store.next` as `1.store`, and the simulator adds a slash.
             let path = current_path(&entry_path(&all, name.trim_end_matches('/')));
             let name = &*path.file_name().unwrap_or_default().to_string_lossy();
-            if logs.contains(name)
-                || name == PROBE
-                || INTERNAL.iter().any(|it| name.starts_with(it))
-            {
+            if logs.contains(name) || name == PROBE || name.starts_with(JournalOwner::DIRECTORY) {
                 if RemovedName::parse(name).is_some() && !disk.is_mounted_apart(&path) {
                     // Ignore errors: the removal reports them.
                     let inside = disk.names(&path).unwrap_or_default();

@@ -20,20 +20,19 @@ use crate::cli::{
     text::{count, visible_line},
 };
 
-/// Put a snapshot back into a stopped server's directory
+/// Put a snapshot back into the directory of a log or a stopped server
 ///
-/// The directory stays where it is, so it may be a mount point. Its logs, its journal, its removed streams and the key of
-/// its short-lived tokens are discarded for good: take a snapshot first if you may need them. Other files stay.
+/// The directory stays where it is, so it may be a mount point. A server's streams are kept like deleted ones, so
+/// `proglog undelete` brings them back. A plain log, a server's log at / and the key of its short-lived tokens are
+/// discarded for good: take a snapshot first if you may need them. Other files stay.
 ///
-/// With --stream, or the snapshot of one stream, only that stream is replaced. The server keeps the replaced stream like a
-/// deleted one.
+/// With --stream, or the snapshot of one stream, only that stream is replaced.
 ///
-/// The snapshot is verified first. If it is damaged or incomplete, the command changes nothing and exits with 1. After an interruption,
-/// the server may refuse the directory: run the command again. The restore always runs in native code.
+/// The snapshot is verified and copied into the directory before anything is replaced, so it must fit beside the present
+/// data. If it is damaged or incomplete, the command changes nothing and exits with 1. After an interruption, the server
+/// may refuse the directory: run the command again. The restore always runs in native code.
 ///
 /// Streams and files that an older snapshot has left in the same directory are skipped and named.
-///
-/// An archive is unpacked inside the directory before anything is removed, so it must fit beside the present data.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -43,7 +42,7 @@ Examples:
 pub(crate) struct Restore {
     /// Directory or tar archive that `proglog snapshot` wrote, or - for an archive on standard input
     snapshot: PathBuf,
-    /// The --dir of `proglog serve`, created if missing
+    /// Log directory, or the --dir of `proglog serve`; created if missing
     #[arg(long, value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
     /// Restore only the stream of this name

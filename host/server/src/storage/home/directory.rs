@@ -20,7 +20,7 @@ use super::{
     CONFIG_FILE, Home, HomeBackend, REMOVED, UNFINISHED,
     disk::{Disk, FileSystem, Identity, failed},
 };
-use crate::{Engine, EngineKind, Error, ErrorKind, Mode, Result};
+use crate::{Engine, EngineKind, Error, ErrorKind, Mode, Result, storage::directory::RESTORING};
 
 /// See [`Home::withdraw_config`].
 pub(crate) const WITHDRAWN_CONFIG_FILE: &str = "stream.json.removed";
@@ -295,9 +295,8 @@ impl HomeBackend for Directory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             paths => paths.map_err(|error| failed("read", &all, &error))?,
         };
-        let paths = paths
-            .into_iter()
-            .filter(|it| !it.ends_with(JournalOwner::DIRECTORY) && !it.ends_with("lost+found"));
+        let others = [JournalOwner::DIRECTORY, RESTORING, "lost+found"];
+        let paths = (paths.into_iter()).filter(|it| !others.iter().any(|name| it.ends_with(name)));
         Ok(paths.map(|path| self.at(path)).collect())
     }
 

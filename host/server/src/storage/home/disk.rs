@@ -77,7 +77,7 @@ pub(crate) trait Disk: Send + Sync {
     fn write_secret(&self, file: &Path, content: &[u8]) -> io::Result<()> {
         self.write(file, content)
     }
-    /// Renames a file or a directory. The simulator can do that only within its parent.
+    /// Renames a file or a directory.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn remove_file(&self, file: &Path) -> io::Result<()>;
     /// Creates a directory, unless it exists. Fails if its parent is missing.

@@ -1,12 +1,10 @@
-//! Puts a snapshot back into a server's directory, in place: all of it, or one stream.
+//! Puts a snapshot back into the directory of a log or a server: all of it, or one stream.
 //!
-//! The directory is marked as an unfinished copy before anything in it is removed, and until the copy is durable. So an
-//! interruption leaves the old state, the new one, or a directory that all programs refuse until the restore is repeated.
-//!
-//! A full restore leaves the server's stray logs in place, unless the snapshot has a log at the same path. If the server's catalog is
-//! missing or unreliable, it also discards those that are named like streams.
+//! A restore checks the snapshot, makes a durable copy of it inside the directory ([`staging`]), and only then renames that
+//! copy into place ([`swap`]). A failure before the swap changes nothing.
 
 pub(crate) mod staging;
+pub(crate) mod swap;
 mod unpack;
 
 use std::{
@@ -21,37 +19,31 @@ use std::{
 };
 
 use percent_encoding::percent_decode_str;
-use proglog::{CopyOwner, FsBackend, Options, system::entry_path};
+use proglog::{CopyOwner, FsBackend};
 use proglog_engine::home::STREAMS;
 
 use self::staging::Staging;
 use crate::{
     EngineKind, Error, ErrorKind, Home, Result,
     limits::blocking,
-    log::Unreadable,
     metadata::{
         config::{Config, home_of},
         lost,
         manifest::{self, Outdated, path_in},
-        seal,
     },
     storage::{
-        directory::{Entry, ServerDirectory, vacate},
-        files::{is_of_log, is_replaced, remove_lone_marker},
+        directory::{Entry, ServerDirectory},
+        files::{is_replaced, remove_lone_marker},
         home::{
             CONFIG_FILE, directory_name,
             disk::{Disk, FileSystem, Guard, failed},
-            is_hashed,
         },
     },
-    streams::{
-        Standalone, clock,
-        standalone::{catalog, removal::files::RemovedFiles},
-    },
+    streams::{clock, standalone::catalog},
     system,
     tools::{
         backlog::{check_server, written_streams},
-        backup::snapshot::{DirectoryWriter, Source, can_link, space_freed_by, space_of},
+        backup::snapshot::{can_link, space_of},
         commands::path::StreamPath,
         strays::Strays,
         verify,
@@ -59,9 +51,6 @@ use crate::{
 };
 
 const DISK: FileSystem = FileSystem(EngineKind::Native);
-/// The first word in the mark of an unfinished restore. If one stream is restored, its name follows. Otherwise a line follows
-/// for each stray log that stays.
-const MARK: &str = "restore";
 const VERIFIED_AT_ONCE: usize = 4;
 
 /// The result of [`restore`].
@@ -75,11 +64,10 @@ pub struct Restored {
 }
 
 /// Replaces the logs in a stopped server's directory with those of a [`snapshot`](crate::snapshot). The directory may be
-/// missing, or be a mount point. Its journal, its signing key and its removed streams are discarded. Files that are
-/// not proglog's stay.
+/// missing, or be a mount point. Its streams are kept like deleted ones. Its log at `/` and its signing key are
+/// discarded. Files that are not proglog's stay. The snapshot must fit beside the present data.
 ///
-/// If `stream` is given, or `snapshot` is the copy of one stream, replaces only that stream. The stream that it
-/// replaces is kept like a deleted one.
+/// If `stream` is given, or `snapshot` is the copy of one stream, replaces only that stream.
 ///
 /// Skips the outdated files that the snapshot's manifest does not list, and such streams unless the server has them. Names
 /// them with `tracing`.
@@ -98,43 +86,14 @@ pub fn restore(
     stream: Option<&str>,
     progress: &(dyn Fn(u64, u64) + Sync),
 ) -> Result<Restored> {
-    restore_with(snapshot, server, stream, false, progress)
-}
-
-/// Like [`restore`]. With `may_be_incomplete`, accepts a snapshot that lacks some of what its manifest lists.
-pub fn restore_with(
-    snapshot: &Path,
-    server: &Path,
-    stream: Option<&str>,
-    may_be_incomplete: bool,
-    progress: &(dyn Fn(u64, u64) + Sync),
-) -> Result<Restored> {
     let restore = Restore {
         server,
         stream,
-        may_be_incomplete,
+        may_be_incomplete: false,
         includes_unlisted: false,
         progress,
     };
     restore.directory(snapshot)
-}
-
-/// Like [`restore_with`], for a tar archive. That must fit beside the server's present data.
-pub fn restore_archive(
-    input: &mut dyn Read,
-    server: &Path,
-    stream: Option<&str>,
-    may_be_incomplete: bool,
-    progress: &(dyn Fn(u64, u64) + Sync),
-) -> Result<Restored> {
-    let restore = Restore {
-        server,
-        stream,
-        may_be_incomplete,
-        includes_unlisted: false,
-        progress,
-    };
-    restore.archive(input)
 }
 
 /// The arguments of a [`restore`].
@@ -154,22 +113,84 @@ pub struct Restore<'a> {
 impl Restore<'_> {
     /// Restores a snapshot in a directory.
     pub fn directory(&self, snapshot: &Path) -> Result<Restored> {
-        check_not_among_streams(self.server)?;
-        self.run(snapshot, None)
+        self.check_destination()?;
+        check_apart(snapshot, self.server)?;
+        let lock = (self.server.exists()).then(|| lock_server(self.server));
+        let (from, lock) = (
+            Home::directory(EngineKind::Native, snapshot),
+            lock.transpose()?,
+        );
+        let (outdated, selection) = self.select(&from)?;
+        if outdated.iter().any(|it| !it.ends_with('/')) {
+            // A log opens with all files in its directory, and the snapshot must not change. So copy the files as they are.
+            let staging = Staging::create(self.server, lock)?;
+            self.check_space(&selection, &staging)?;
+            staging.copy(snapshot, self.stream.and_then(directory_name), &outdated)?;
+            let restored = self.restore_staged(&staging);
+            return restored.map_err(|it| staging.rename_in(it, &snapshot.to_string_lossy(), ""));
+        }
+        self.verify(snapshot, &selection)?;
+        let staging = Staging::create(self.server, lock)?;
+        self.check_space(&selection, &staging)?;
+        if selection.one.is_none() {
+            let progress = |done, all| (self.progress)(all + done, 2 * all);
+            staging::copy_all(&from, &selection.streams, &staging.home(), &progress)?;
+        }
+        self.replace(&from, selection, &staging)
     }
 
     /// Restores a tar archive.
     pub fn archive(&self, input: &mut dyn Read) -> Result<Restored> {
-        check_not_among_streams(self.server)?;
-        let (staging, only) = (
-            Staging::create(self.server)?,
-            self.stream.and_then(directory_name),
-        );
+        self.check_destination()?;
+        let staging = Staging::create(self.server, None)?;
+        let only = self.stream.and_then(directory_name);
         let make_room = || self.make_room();
         unpack::unpack(&DISK, input, &staging.path, only.as_deref(), &make_room)?;
         let hint = "; ARCHIVE is what `tar -x` unpacks from the archive";
-        (self.run(&staging.path, Some(&staging)))
-            .map_err(|it| staging.rename_in(it, "ARCHIVE", hint))
+        (self.restore_staged(&staging)).map_err(|it| staging.rename_in(it, "ARCHIVE", hint))
+    }
+
+    /// Restores the snapshot whose files are in `staging`, not yet checked or synced.
+    fn restore_staged(&self, staging: &Staging) -> Result<Restored> {
+        let from = staging.home();
+        let (outdated, mut selection) = self.select(&from)?;
+        let files = Vec::from_iter(outdated.iter().filter(|it| !it.ends_with('/')));
+        for file in files.iter().map(|it| staging.path.join(it)) {
+            (DISK.remove(&file)).map_err(|it| failed("remove", &file, &it))?;
+        }
+        if !files.is_empty() {
+            selection = self.select(&from)?.1;
+        }
+        self.verify(&staging.path, &selection)?;
+        match selection.one {
+            Some(_) => self.check_space(&selection, staging)?,
+            None => staging.prepare(&selection.streams)?,
+        }
+        self.replace(&from, selection, staging)
+    }
+
+    /// Refuses a directory in which a restore would create the wrong thing, or replace files of another program.
+    fn check_destination(&self) -> Result<()> {
+        check_not_among_streams(self.server)?;
+        self.destination().check_format()?;
+        remove_lone_marker(self.server);
+        let names = DISK.names(self.server).unwrap_or_default();
+        let has = |file| names.iter().any(|it| it == file);
+        let is_ours = has(clock::FILE)
+            || has(CopyOwner::MARK)
+            || names.iter().any(|it| lost::is_of_segment(it));
+        let why = if has(CONFIG_FILE) {
+            "is a stream; give the --dir of `proglog serve`, and the stream's name as --stream"
+        } else if !is_ours && (has_streams(self.server) || names.iter().any(|it| is_replaced(it))) {
+            "has no log, but files that a restore would replace; give the --dir of `proglog serve`, or an empty directory"
+        } else {
+            return Ok(());
+        };
+        Err(refuse(format!("{} {why}", self.server.display())))
+    }
+
+    fn destination(&self) -> Home {
+        Home::directory(EngineKind::Native, self.server)
     }
 
     /// Returns and names what is outdated in the snapshot, or in its one stream.
@@ -207,115 +228,97 @@ impl Restore<'_> {
         Ok(outdated)
     }
 
-    /// If the snapshot is in `staging`, that holds the server's lock.
-    fn run(&self, snapshot: &Path, staging: Option<&Staging>) -> Result<Restored> {
-        let Self { server, stream, .. } = *self;
-        let from = Home::directory(EngineKind::Native, snapshot);
-        let to = Home::directory(EngineKind::Native, server);
-        to.check_format()?;
-        remove_lone_marker(server);
-        check_places(snapshot, server)?;
-        let lock = || staging.is_none().then(|| lock_server(server)).transpose();
-        let early_lock = server.exists().then(lock).transpose()?;
+    /// Checks that the snapshot is complete and may replace the server's logs. Returns what to skip, and what to restore.
+    fn select(&self, from: &Home) -> Result<(Outdated, Selection)> {
+        let (snapshot, to) = (&path_of(from)?, self.destination());
         from.check_finished()?;
-        ServerDirectory(&from).check_formats(stream)?;
+        ServerDirectory(from).check_formats(self.stream)?;
         check_server(snapshot)?;
-        let is_whole = check_whole(&from, stream, self.may_be_incomplete)?;
-        let outdated = self.find_outdated(&from)?;
-        let one = find_stream(&from, stream, &outdated)?;
-        ServerDirectory(&to).check_formats(one.as_ref().map(|it| &*it.1.name))?;
-        for file in outdated.iter().filter(|it| !it.ends_with('/')) {
-            if !staging::contains(server, snapshot) {
-                drop(early_lock);
-                return self.run_without(snapshot, &outdated);
-            }
-            let file = snapshot.join(file);
-            (DISK.remove(&file)).map_err(|it| failed("remove", &file, &it))?;
-        }
-        let selection = match one {
+        let is_whole = check_whole(from, self.stream, self.may_be_incomplete)?;
+        let outdated = self.find_outdated(from)?;
+        let one = find_stream(from, self.stream, &outdated)?;
+        let name = one.as_ref().map(|it| &*it.1.name);
+        ServerDirectory(&to).check_formats(name)?;
+        let mut selection = match one {
             Some((home, config)) => Selection {
-                streams: Vec::new(),
                 logs: vec![path_of(&home)?],
                 one: Some((home, config)),
+                ..Selection::default()
             },
             None => {
-                check_is_of_server(snapshot, server)?;
-                Selection::all(&from, &outdated)?
+                check_is_of_server(snapshot, self.server)?;
+                Selection::all(from, &outdated)?
             }
         };
-        let streams = selection.logs.len() as u64 - u64::from(selection.one.is_none());
+        selection.is_whole = is_whole;
+        Ok((outdated, selection))
+    }
+
+    fn verify(&self, snapshot: &Path, selection: &Selection) -> Result<()> {
+        let streams = selection.count();
         let progress = |done: u64| (self.progress)(done.min(streams), 2 * streams);
-        verify(&path_of(&from)?, &selection.logs, &progress)?;
-        DISK.create_root(server)?;
-        let _lock = early_lock.map_or_else(lock, Ok)?;
-        if !staging::contains(server, snapshot) {
-            staging::remove_unpacked(server)?;
+        verify(&FsBackend::anchored(snapshot), &selection.logs, &progress)
+    }
+
+    /// An interrupted swap has given up the old log at `/`, and its new logs may take the room for this one's.
+    fn make_room(&self) -> Result<()> {
+        match self.stream {
+            None => swap::remove_unfinished(&self.destination()),
+            Some(_) => Ok(()),
         }
-        self.replace(&from, &selection, staging, is_whole)?;
+    }
+
+    /// Fails unless copies of the selected logs fit into `staging`.
+    fn check_space(&self, selection: &Selection, staging: &Staging) -> Result<()> {
+        let streams = selection.streams.iter().map(PathBuf::as_path);
+        let (mut logs, last) = (Vec::from_iter(streams), selection.logs.last());
+        logs.extend(last.map(PathBuf::as_path));
+        let check = || match staging.streams_elsewhere() {
+            Some(elsewhere) => {
+                // The log at `/` comes last.
+                let (streams, root) =
+                    logs.split_at(logs.len() - usize::from(selection.one.is_none()));
+                check_fit(streams, elsewhere).and_then(|()| check_fit(root, &staging.path))
+            }
+            None => check_fit(&logs, &staging.path),
+        };
+        check().or_else(|_| self.make_room().and_then(|()| check()))
+    }
+
+    /// Puts the selected logs in their places. Unless that is one stream, `staging` must have a durable copy of them.
+    fn replace(&self, from: &Home, selection: Selection, staging: &Staging) -> Result<Restored> {
+        let (to, staged, streams) = (self.destination(), staging.home(), selection.count());
+        if let Some((home, _)) = &selection.one {
+            staging::copy_stream(home, &staged)?;
+        }
+        if let Some(owner) = Owner::for_copy(&path_of(from)?, self.server) {
+            owner.take(&staging.path)?;
+            if self.server.join(STREAMS).exists() {
+                // The slash follows a symbolic link.
+                owner.take(&self.server.join("streams/"))?;
+            }
+        }
+        match &selection.one {
+            Some((_, config)) => {
+                // Other commands recognize a server's directory by its log at `/`.
+                if lost::has_no_store(&DISK, self.server) && to.mark()?.is_none() {
+                    to.backend.write("0.store", b"")?;
+                }
+                swap::replace_stream(&staged, config, &to)?;
+            }
+            None => {
+                let names = file_names(&selection.streams);
+                let removed = swap::replace_all(&staged, &names, &to)?;
+                warn_of_removed(from, &(&removed - &names), selection.is_whole);
+            }
+        }
         let stream = selection.one.map(|it| it.1.name);
         Ok(Restored { streams, stream })
-    }
-
-    /// Restores a copy of the snapshot, because a log opens with all files in its directory, and the snapshot must not change.
-    fn run_without(&self, snapshot: &Path, outdated: &Outdated) -> Result<Restored> {
-        let staging = Staging::create(self.server)?;
-        self.make_room()?;
-        staging.copy(snapshot, self.stream.and_then(directory_name), outdated)?;
-        let restored = self.run(&staging.path, Some(&staging));
-        restored.map_err(|it| staging.rename_in(it, &snapshot.to_string_lossy(), ""))
-    }
-
-    /// An interrupted restore has given up the old logs, and its own may take the room for this one.
-    fn make_room(&self) -> Result<()> {
-        let to = Home::directory(EngineKind::Native, self.server);
-        match self.stream.is_none() && strays_in_mark(&to)?.is_some() {
-            true => {
-                ServerDirectory(&to).check_formats(None)?;
-                remove_logs(&to, &replaced_entries(&to, &[])?, &[])
-            }
-            false => Ok(()),
-        }
-    }
-
-    /// Puts verified logs in their places, if they fit.
-    fn replace(
-        &self,
-        from: &Home,
-        selection: &Selection,
-        staging: Option<&Staging>,
-        is_whole: bool,
-    ) -> Result<()> {
-        let (server, Selection { one, streams, logs }) = (self.server, selection);
-        let to = Home::directory(EngineKind::Native, server);
-        let old = one.is_none().then(|| replaced_entries(&to, streams));
-        let old = old.transpose()?;
-        let moved = staging.filter(|it| one.is_none() && it.can_move_to(server));
-        if moved.is_none() {
-            let copied = Vec::from_iter(streams.iter().chain(logs.last()).cloned());
-            check_space(&copied, server, old.as_deref())?;
-        }
-        if let Some(old) = &old {
-            warn_of_discarded(from, &to, streams, old, is_whole)?;
-        }
-        let owner = Owner::for_copy(&path_of(from)?, server);
-        let own = |path: &Path| owner.as_ref().map_or(Ok(()), |it| it.take(path));
-        if let Some((home, config)) = one {
-            // Other commands recognize a server's directory by its log at `/`.
-            if lost::has_no_store(&DISK, server) && to.mark()?.is_none() {
-                to.backend.write("0.store", b"")?;
-            }
-            replace_stream(home, config, &to, &own)
-        } else if let Some(moved) = moved {
-            moved.prepare(streams)?;
-            replace_logs(&to, streams, &own, || moved.move_to(server, streams))
-        } else {
-            let progress = |done, all| (self.progress)(all + done, 2 * all);
-            replace_all(from, streams, &to, &progress, &own)
-        }
     }
 }
 
 /// What is restored of a snapshot.
+#[derive(Default)]
 struct Selection {
     /// Set if that is only one stream.
     one: Option<(Home, Config)>,
@@ -323,6 +326,8 @@ struct Selection {
     streams: Vec<PathBuf>,
     /// The directories that are verified. If all is restored, the last is the top directory.
     logs: Vec<PathBuf>,
+    /// Whether a manifest vouches for the snapshot.
+    is_whole: bool,
 }
 
 impl Selection {
@@ -346,10 +351,15 @@ impl Selection {
         }
         logs.push(path_of(snapshot)?);
         Ok(Self {
-            one: None,
             streams,
             logs,
+            ..Self::default()
         })
+    }
+
+    /// Returns the number of streams that have records.
+    fn count(&self) -> u64 {
+        self.logs.len() as u64 - u64::from(self.one.is_none())
     }
 }
 
@@ -379,199 +389,25 @@ fn check_whole(snapshot: &Home, stream: Option<&str>, may_be_incomplete: bool) -
     Ok(is_listed && lacks.is_empty())
 }
 
-/// Names the streams among the server's `old` entries that the snapshot does not have, and the stray logs that it replaces.
-fn warn_of_discarded(
-    snapshot: &Home,
-    server: &Home,
-    streams: &[PathBuf],
-    old: &[Entry],
-    is_whole: bool,
-) -> Result<()> {
-    let (restored, mut names) = (file_names(streams), BTreeSet::new());
-    for (entry, name) in old.iter().map(|it| (it, it.directory_name())) {
-        if !entry.is_discarded()? && !restored.contains(&name) {
-            let name = percent_decode_str(&name).decode_utf8_lossy();
-            names.insert(format!("{name:?}"));
-        }
-    }
-    if !names.is_empty() {
-        let names = lost::enumerate(names.iter());
+/// Names the server's streams that the snapshot does not have, by their `directories`.
+fn warn_of_removed(snapshot: &Home, directories: &BTreeSet<String>, is_whole: bool) {
+    if !directories.is_empty() {
+        let name = |it: &String| format!("{:?}", percent_decode_str(it).decode_utf8_lossy());
+        let names = lost::enumerate(directories.iter().map(name));
         let doubt = if is_whole {
             ""
         } else {
             ", which may be incomplete"
         };
-        tracing::warn!("discarding the streams that are not in {snapshot}{doubt}: {names}");
+        tracing::warn!(
+            "removed the streams that are not in {snapshot}{doubt}: {names}; `proglog undelete` brings them back"
+        );
     }
-    for name in stray_names(server)?.intersection(&restored) {
-        tracing::warn!("replacing the stray log {STREAMS}/{name}");
-    }
-    Ok(())
-}
-
-/// Returns the server's entries that a restore of these `streams` removes. Stray logs and other programs' directories
-/// stay, unless a stream takes their place.
-fn replaced_entries(server: &Home, streams: &[PathBuf]) -> Result<Vec<Entry>> {
-    let (disk, restored) = (place(server)?.0, file_names(streams));
-    let strays = stray_names(server)?;
-    let stays = |entry: &Entry| {
-        let (path, name) = (entry.path()?, entry.directory_name());
-        if restored.contains(&name) || entry.is_discarded().ok()? {
-            return None;
-        }
-        let files = disk.names(path).ok()?;
-        let is_foreign = entry.name().is_none() && !is_hashed(&name)
-            || !files.is_empty() && !files.iter().any(|it| is_of_log(it))
-            || strays.contains(&name);
-        Some(is_foreign && !files.iter().any(|it| it == CONFIG_FILE))
-    };
-    let mut entries = ServerDirectory(server).scan()?;
-    entries.retain(|it| stays(it) != Some(true));
-    Ok(entries)
-}
-
-/// Returns the directory names of the server's stray logs that are named like streams.
-fn stray_names(server: &Home) -> Result<BTreeSet<String>> {
-    // An interrupted restore leaves partial streams, which look the same.
-    if let Some(names) = strays_in_mark(server)? {
-        return Ok(names);
-    }
-    let (_admission, strays) = (server.admit(), Strays::of(server));
-    let mut entries = ServerDirectory(server).streams()?;
-    entries.retain(|it| it.name().is_some() && strays.contains(it));
-    Ok(entries.iter().map(Entry::directory_name).collect())
-}
-
-/// Returns `None` unless a restore of all streams was interrupted.
-fn strays_in_mark(server: &Home) -> Result<Option<BTreeSet<String>>> {
-    let mark = server.mark()?.unwrap_or_default();
-    let mark = String::from_utf8_lossy(&mark);
-    let mut lines = mark.lines();
-    Ok((lines.next() == Some(MARK)).then(|| lines.map(str::to_owned).collect()))
 }
 
 fn file_names(paths: &[PathBuf]) -> BTreeSet<String> {
     let names = paths.iter().filter_map(|it| it.file_name());
     names.map(|it| it.to_string_lossy().into_owned()).collect()
-}
-
-/// Gives a restored file or directory, with all that is in it, its owner.
-type Own<'a> = &'a dyn Fn(&Path) -> Result<()>;
-
-/// Replaces all logs in `to`, whose lock the caller holds, with the log at `/` and these `streams` of a snapshot.
-pub(crate) fn replace_all(
-    from: &Home,
-    streams: &[PathBuf],
-    to: &Home,
-    progress: &(dyn Fn(u64, u64) + Sync),
-    own: Own<'_>,
-) -> Result<()> {
-    let (disk, path) = place(to)?;
-    // This writer may use the disk's reserve: a restore must work on a disk that is nearly full.
-    let (from, mut writer) = (Source::on(disk, place(from)?.1), DirectoryWriter::default());
-    replace_logs(to, streams, own, || {
-        let _admission = to.admit();
-        writer.copy_log(&from, path)?;
-        let outcomes = writer.copy_streams(&from, streams, path, progress)?;
-        outcomes.into_iter().try_for_each(|it| it.map(drop))
-    })
-}
-
-/// Removes all logs in `to`, and calls `fill` to put the new ones there durably.
-fn replace_logs(
-    to: &Home,
-    streams: &[PathBuf],
-    own: Own<'_>,
-    fill: impl FnOnce() -> Result<()>,
-) -> Result<()> {
-    let (disk, path) = place(to)?;
-    let old = replaced_entries(to, streams)?;
-    let kept = &stray_names(to)? - &file_names(streams);
-    let lines = Vec::from_iter([MARK.to_owned()].into_iter().chain(kept));
-    to.set_mark(&lines.join("\n"))?;
-    remove_logs(to, &old, streams)?;
-    fill()?;
-    // Ignore errors: the disk may be full, and a server needs no catalog to start.
-    let _ = catalog::list_restored(to);
-    let names = disk.names(path).map_err(|it| failed("read", path, &it))?;
-    let restored = names.iter().filter(|it| is_replaced(it) || *it == STREAMS);
-    restored
-        // The slash follows a symbolic link.
-        .map(|it| path.join(if it == STREAMS { "streams/" } else { it }))
-        .try_for_each(|it| own(&it))?;
-    to.remove_mark()
-}
-
-/// Removes a server's log at `/`, its `old` entries, and whatever else has the name of one of the new `streams`.
-fn remove_logs(server: &Home, old: &[Entry], streams: &[PathBuf]) -> Result<()> {
-    let ((disk, path), mut names) = (place(server)?, file_names(streams));
-    names.extend(old.iter().map(Entry::directory_name));
-    ServerDirectory(server).clear(&names)?;
-    for name in names.difference(&file_names(streams)) {
-        let left = entry_path(&path.join(STREAMS), name);
-        if disk.metadata(&left).is_some()
-            && let Err(error) = vacate(&**disk, &left)
-        {
-            tracing::warn!(
-                "{STREAMS}/{name} has other files; move them away before you create that stream again: {error}"
-            );
-        }
-    }
-    let files = disk.names(path).map_err(|it| failed("read", path, &it))?;
-    // The simulator's names of directories end with a slash.
-    for name in files
-        .iter()
-        .filter(|it| is_replaced(it.trim_end_matches('/')))
-    {
-        let file = entry_path(path, name);
-        (disk.remove(&file)).map_err(|it| failed("remove", &file, &it))?;
-    }
-    (disk.sync_directory(path)).map_err(|it| failed("sync", path, &it))
-}
-
-/// Replaces one stream of the server in `to`, whose lock the caller holds, with the one in `from`.
-pub(crate) fn replace_stream(from: &Home, config: &Config, to: &Home, own: Own<'_>) -> Result<()> {
-    let (disk, source) = place(from)?;
-    let (mark, home) = (
-        format!("{MARK} {}", config.name),
-        home_of(to, &config.name)?,
-    );
-    let _admission = to.admit();
-    match to.mark()? {
-        Some(found) if found != mark.as_bytes() => to.check_finished()?,
-        Some(_) => {}
-        // Empty the journal, so that none of its records is replayed onto the restored stream.
-        None => drop(Standalone::empty_journal(
-            to.clone(),
-            Options::new(),
-            Unreadable::Refuse,
-        )?),
-    }
-    to.set_mark(&mark)?;
-    let unfinished = Home::of(home.backend.begin(config.id)?);
-    unfinished.backend.delete()?;
-    let built = path_of(&unfinished)?;
-    let copied = DirectoryWriter::default().copy_stream(&Source::on(disk, source), &built, true)?;
-    copied.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{from} was removed")))?;
-    own(&built)?;
-    // Otherwise the server would remove the stream again, if it had expired when the server stopped.
-    seal::unlist_expired(to, config.id)?;
-    let removed_files = RemovedFiles::read(to)?;
-    let now_ms = proglog::Clock::default().now_ms().unwrap_or_default();
-    let replaced = Config::read_if_whole(&home).ok().flatten();
-    if replaced.is_none() && Strays::of(to).contains(&Entry { home: home.clone() }) {
-        tracing::warn!("replacing the stray log {home}");
-    }
-    removed_files.add(&home, replaced.as_ref(), now_ms)?;
-    if replaced.is_none() && to.backend.read_start(catalog::FILE, 0)?.is_some() {
-        // Only a removed directory with the stream's id tells the catalog to expect other files.
-        to.backend.create_directory(&path_of(&home)?)?;
-        removed_files.add(&home, Some(config), now_ms)?;
-    }
-    removed_files.sync()?;
-    home.backend.finish(config.id)?;
-    manifest::add_stream(&home)?;
-    to.remove_mark()
 }
 
 fn path_of(home: &Home) -> Result<PathBuf> {
@@ -602,28 +438,26 @@ fn check_not_among_streams(directory: &Path) -> Result<()> {
     }
 }
 
-/// Refuses directories for which a restore would remove the snapshot, or files of another program.
-fn check_places(snapshot: &Path, server: &Path) -> Result<()> {
+/// Refuses directories for which a restore would remove the snapshot.
+fn check_apart(snapshot: &Path, server: &Path) -> Result<()> {
     let (from, to) = (snapshot.canonicalize(), server.canonicalize());
     let from = from.map_err(|it| failed("open", snapshot, &it))?;
     let to = to.unwrap_or_else(|_| FsBackend::anchored(server));
-    let streams = to.join(STREAMS);
-    let (name, names) = (server.display(), DISK.names(&to).unwrap_or_default());
-    let has = |file| names.iter().any(|it| it == file);
-    let is_ours =
-        has(clock::FILE) || has(CopyOwner::MARK) || names.iter().any(|it| lost::is_of_segment(it));
-    let why = if to.starts_with(&from)
-        || from.starts_with(streams.canonicalize().unwrap_or(streams))
-    {
-        "overlaps the snapshot; give the --dir of `proglog serve`, and a snapshot outside its streams"
-    } else if has(CONFIG_FILE) {
-        "is a stream; give the --dir of `proglog serve`, and the stream's name as --stream"
-    } else if !is_ours && (has_streams(&to) || names.iter().any(|it| is_replaced(it))) {
-        "has no log, but files that a restore would replace; give the --dir of `proglog serve`, or an empty directory"
-    } else {
-        return Ok(());
+    let contains_snapshot = |name| {
+        let directory = to.join(name);
+        from.starts_with(directory.canonicalize().unwrap_or(directory))
     };
-    Err(refuse(format!("{name} {why}")))
+    if to.starts_with(&from)
+        || [STREAMS, staging::DIRECTORY]
+            .into_iter()
+            .any(contains_snapshot)
+    {
+        return Err(refuse(format!(
+            "{} overlaps the snapshot; give the --dir of `proglog serve`, and a snapshot outside its streams",
+            server.display()
+        )));
+    }
+    Ok(())
 }
 
 fn has_streams(server: &Path) -> bool {
@@ -631,12 +465,13 @@ fn has_streams(server: &Path) -> bool {
     ServerDirectory(&home).scan().is_ok_and(|it| !it.is_empty())
 }
 
+fn is_of_server(snapshot: &Path) -> bool {
+    snapshot.join(clock::FILE).exists() || has_streams(snapshot)
+}
+
 /// Refuses to replace a server's streams by a single log, which is nearly always a wrong argument.
 fn check_is_of_server(snapshot: &Path, server: &Path) -> Result<()> {
-    let is_of_server = [STREAMS, clock::FILE]
-        .iter()
-        .any(|it| snapshot.join(it).exists());
-    if is_of_server || !has_streams(server) {
+    if is_of_server(snapshot) || !has_streams(server) {
         return Ok(());
     }
     Err(refuse(format!(
@@ -719,40 +554,12 @@ fn verify(snapshot: &Path, logs: &[PathBuf], progress: &(dyn Fn(u64) + Sync)) ->
     Err(Error::new(ErrorKind::Corrupt, message))
 }
 
-/// Fails unless the logs fit into the server's directory. If they replace all its `old` logs, those count as free.
-fn check_space(logs: &[PathBuf], server: &Path, old: Option<&[Entry]>) -> Result<()> {
-    let (streams, replace_all) = (server.join("streams/"), old.is_some());
-    let logs = Vec::from_iter(logs.iter().map(PathBuf::as_path));
-    let mut old = Vec::from_iter(old.unwrap_or_default().iter().filter_map(Entry::path));
-    old.extend(replace_all.then_some(server));
-    let device = |path: &Path| DISK.identity(path).map(|it| it.0);
-    if device(&streams).is_none_or(|it| Some(it) == device(server)) {
-        return check_fit(&logs, &old, server);
-    }
-    // `streams` has its own disk. The log at `/` is the last of each list.
-    let [logs, old] = [&logs, &old].map(|it| it.split_at(it.len() - usize::from(replace_all)));
-    check_fit(logs.0, old.0, &streams)?;
-    check_fit(logs.1, old.1, server)
-}
-
-/// Fails unless copies of `logs` fit into `place`, once the logs in `old` are removed.
-fn check_fit(logs: &[&Path], old: &[&Path], place: &Path) -> Result<()> {
+/// Fails unless copies of `logs` fit into `place`.
+fn check_fit(logs: &[&Path], place: &Path) -> Result<()> {
     let are_linked = logs.first().is_some_and(|it| can_link(&DISK, it, place));
     let needed = space_of(&DISK, logs.iter().copied(), are_linked);
-    let mut free = DISK.space(place).free;
-    if !free.covers(needed) {
-        let freed = space_freed_by(&DISK, old.iter().copied());
-        free.bytes = free.bytes.saturating_add(freed.bytes);
-        free.inodes = free.inodes.saturating_add(freed.inodes);
-    }
-    free.covers(needed).then_some(()).ok_or_else(|| {
-        let message = format!(
-            "the snapshot needs {} bytes and {} inodes, and {} has room for {} and {}; nothing was restored; make room \
-             (a replaced stream is kept, and other snapshots on this disk keep their files)",
-            needed.bytes, needed.inodes, place.display(), free.bytes, free.inodes
-        );
-        Error::new(ErrorKind::Io, message)
-    })
+    let free = DISK.space(place).free;
+    (free.covers(needed).then_some(())).ok_or_else(|| staging::no_room(needed, free))
 }
 
 /// The user and the group to which root gives the restored files.

@@ -22,7 +22,7 @@ use self::{capture::Capture, room::Room, times::Times};
 pub(crate) use self::{
     directory::DirectoryWriter,
     log::{Source, readers_moved_back},
-    room::{can_link, space_freed_by, space_of},
+    room::{can_link, space_of},
 };
 use crate::{
     Error, ErrorKind, Home, Mode, Result,

@@ -124,7 +124,7 @@ impl RemovedFiles {
 
     /// Like [`RemovedFiles::add`], for a stream whose line of sources ends at `first`. The link to that stream outlasts the
     /// forks in between, so that a redaction still finds the files.
-    pub(super) fn add_descendant(
+    pub(crate) fn add_descendant(
         &self,
         home: &Home,
         config: Option<&Config>,

@@ -1,34 +1,44 @@
-//! A temporary snapshot inside the server's directory: an unpacked archive, or a snapshot's copy without its outdated files.
+//! The copy of a snapshot inside the server's directory, from which a restore renames the logs to their places.
 //!
-//! It is checked like any snapshot. Its files are then moved to their places, so that they need room only once.
+//! If the server's `streams` is another mount, the copy's `streams` is a symbolic link to a directory on that mount.
 
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
 
-use proglog::system::{MOVES_OPEN_FILES, current_path, entry_path, open_for_metadata, sync_data};
+use proglog::{
+    CopyOwner,
+    system::{MOVES_OPEN_FILES, current_path, entry_path, open_for_metadata, sync_data},
+};
 use proglog_engine::home::STREAMS;
 
-use super::{DISK, check_places, lock_server};
+use super::{DISK, lock_server, place};
 use crate::{
-    EngineKind, Error, Home, Result,
+    EngineKind, Error, ErrorKind, Home, Result,
+    limits::reserve::Space,
     metadata::{
         lost,
         manifest::{self, Outdated, path_in},
     },
     storage::{
-        directory::{PROBE, ServerDirectory},
+        directory::{PROBE, RESTORING, ServerDirectory},
         files::OUTBOX_FILE,
         home::{
             SharedStores,
             disk::{Disk, Guard, failed},
         },
     },
-    tools::shared_sync::{SYNCED_SINGLY_MAX, SharedSync},
+    system,
+    tools::{
+        backup::snapshot::{DirectoryWriter, Source},
+        shared_sync::{SYNCED_SINGLY_MAX, SharedSync},
+    },
 };
 
-const DIRECTORY: &str = "streams.restoring";
+pub(crate) const DIRECTORY: &str = "streams.restoring";
+/// The name of the copy of a single stream, in the copy's `streams`. No stream's directory begins with a dot.
+pub(super) const SINGLE_STREAM: &str = ".restored";
 
 /// Fails if a restore into a directory without logs has not ended, because a server would then start empty.
 pub fn check_not_unpacking(server: &Path) -> Result<()> {
@@ -45,63 +55,107 @@ pub fn check_not_unpacking(server: &Path) -> Result<()> {
 
 /// Removes what an interrupted restore has unpacked. The caller must hold the lock of the server's directory.
 pub fn remove_unpacked(server: &Path) -> Result<()> {
-    let path = server.join(DIRECTORY);
-    DISK.metadata(&path)
-        .inspect(|_| {
-            tracing::warn!(
-                "removing {}, which an interrupted restore has left",
-                path.display()
-            )
-        })
-        .map_or(Ok(()), |_| DISK.remove(&path))
-        .map_err(|it| failed("remove", &path, &it))
-}
-
-/// Returns whether a snapshot is in the server's staging directory.
-pub(super) fn contains(server: &Path, snapshot: &Path) -> bool {
-    let staging = server.canonicalize().map(|it| it.join(DIRECTORY));
-    staging.is_ok_and(|staging| {
-        snapshot
-            .canonicalize()
-            .is_ok_and(|it| it.starts_with(staging))
-    })
-}
-
-fn is_restored(name: &str) -> bool {
-    lost::is_copied(name) || name == OUTBOX_FILE
-}
-
-fn move_files(from: &Path, to: &Path) -> io::Result<()> {
-    for name in DISK.names(from)?.iter().filter(|it| *it != STREAMS) {
-        DISK.rename(&from.join(name), &to.join(name))?;
+    for path in [server.join(DIRECTORY), server.join(STREAMS).join(RESTORING)] {
+        if DISK.metadata(&path).is_some() {
+            let name = path.display();
+            tracing::warn!("removing {name}, which an interrupted restore has left");
+            (DISK.remove(&path)).map_err(|it| failed("remove", &path, &it))?;
+        }
     }
-    DISK.sync_directory(to)?;
-    DISK.sync_directory(from)
+    Ok(())
+}
+
+/// Durably copies the log at `/` and these `streams` of a snapshot to `staging`.
+pub(crate) fn copy_all(
+    from: &Home,
+    streams: &[PathBuf],
+    staging: &Home,
+    progress: &(dyn Fn(u64, u64) + Sync),
+) -> Result<()> {
+    let ((disk, path), _admission) = (place(staging)?, begin_copy(staging)?);
+    // This writer may use the disk's reserve: a restore must work on a disk that is nearly full.
+    let (from, mut writer) = (Source::on(disk, place(from)?.1), DirectoryWriter::default());
+    writer.copy_log(&from, path)?;
+    let outcomes = writer.copy_streams(&from, streams, path, progress)?;
+    outcomes.into_iter().try_for_each(|it| it.map(drop))
+}
+
+/// Durably copies a stream to `staging`, as its [`SINGLE_STREAM`].
+pub(crate) fn copy_stream(from: &Home, staging: &Home) -> Result<()> {
+    let ((disk, path), _admission) = (place(staging)?, begin_copy(staging)?);
+    let (source, streams) = (Source::on(disk, place(from)?.1), path.join(STREAMS));
+    (disk.create_directory(&streams)).map_err(|it| failed("create", &streams, &it))?;
+    let copy = streams.join(SINGLE_STREAM);
+    let copied = DirectoryWriter::default().copy_stream(&source, &copy, true)?;
+    (copied.map(drop)).ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{from} was removed")))
+}
+
+/// Logs can only be copied into a directory that is marked as unfinished.
+fn begin_copy(staging: &Home) -> Result<Option<CopyOwner>> {
+    staging.set_mark(DIRECTORY).map(|()| staging.admit())
+}
+
+/// Returns the error for a snapshot whose copy does not fit.
+pub(super) fn no_room(needed: Space, free: Space) -> Error {
+    let message = format!(
+        "the snapshot does not fit beside the present data: it needs {} bytes and {} inodes, and there is room for {} \
+         and {}; nothing was restored; make room, restore to another disk, or first give up the present data by deleting \
+         the destination's .store and .index files and everything in its streams directory",
+        needed.bytes, needed.inodes, free.bytes, free.inodes
+    );
+    Error::new(ErrorKind::Io, message)
+}
+
+/// Returns whether a restored log has the file with this name.
+pub(super) fn is_restored(name: &str) -> bool {
+    lost::is_copied(name) || name == OUTBOX_FILE
 }
 
 /// The staging directory, which is removed when this value is dropped.
 pub(super) struct Staging {
     pub(super) path: PathBuf,
+    /// The target of its `streams`, if that is a symbolic link.
+    elsewhere: Option<PathBuf>,
+    /// Syncs the file system of its streams.
     sync: Option<SharedSync>,
     _server_lock: Guard,
 }
 
 impl Staging {
-    pub(super) fn create(server: &Path) -> Result<Self> {
+    /// Creates the server's directory too if it is missing, and locks it unless the caller has its `lock`.
+    pub(super) fn create(server: &Path, lock: Option<Guard>) -> Result<Self> {
         DISK.create_root(server)?;
-        let (lock, path) = (
-            lock_server(server)?,
-            proglog::FsBackend::anchored(server).join(DIRECTORY),
-        );
+        let lock = lock.map_or_else(|| lock_server(server), Ok)?;
         remove_unpacked(server)?;
-        (DISK.create_directory(&path)).map_err(|it| failed("create", &path, &it))?;
-        let staging = Self {
-            // The number of streams is not known yet.
-            sync: SharedSync::begin(&DISK, &path, usize::MAX),
-            path,
+        let mut staging = Self {
+            path: proglog::FsBackend::anchored(server).join(DIRECTORY),
+            elsewhere: None,
+            sync: None,
             _server_lock: lock,
         };
-        check_places(&staging.path, server).map(|()| staging)
+        let (path, streams) = (staging.path.clone(), server.join(STREAMS));
+        (DISK.create_directory(&path)).map_err(|it| failed("create", &path, &it))?;
+        if streams.exists() && !can_move(&path, &streams) {
+            let link = |target: &Path| {
+                DISK.create_directory(target)?;
+                system::link_to_directory(&target.canonicalize()?, &path.join(STREAMS))
+            };
+            let target = staging.elsewhere.insert(streams.join(RESTORING));
+            link(target).map_err(|it| failed("create", target, &it))?;
+        }
+        // The number of streams is not known yet.
+        let streams = staging.streams_elsewhere().unwrap_or(&path);
+        staging.sync = SharedSync::begin(&DISK, streams, usize::MAX);
+        Ok(staging)
+    }
+
+    pub(super) fn home(&self) -> Home {
+        Home::directory(EngineKind::Native, &self.path)
+    }
+
+    /// Returns the directory of its streams, if they are on another mount.
+    pub(super) fn streams_elsewhere(&self) -> Option<&Path> {
+        self.elsewhere.as_deref()
     }
 
     /// Copies what is not outdated in a snapshot, and syncs nothing. With `only`, skips the streams in other directories.
@@ -131,8 +185,7 @@ impl Staging {
         let copy_log = |log: &str, from: &Path, to: &Path| {
             copy_files(log, from, to).map_err(|error: io::Error| {
                 let error = failed("copy", from, &error);
-                let advice = "nothing was restored; delete the skipped files to restore without a temporary copy";
-                Error::new(error.kind(), format!("{error}; {advice}"))
+                Error::new(error.kind(), format!("{error}; nothing was restored"))
             })?;
             Ok::<_, Error>(DISK.complete_copy(from, to, false)?)
         };
@@ -157,22 +210,11 @@ impl Staging {
         }
     }
 
-    /// Returns `false` if the server's `streams` is another mount.
-    pub(super) fn can_move_to(&self, server: &Path) -> bool {
-        let streams = server.join(STREAMS);
-        let [from, to] = [&self.path, &streams].map(|it| it.join(PROBE));
-        let probe = || {
-            fs::write(&from, "")
-                .and_then(|()| fs::rename(&from, &to))
-                .and_then(|()| fs::remove_file(&to))
-        };
-        !streams.exists() || probe().is_ok()
-    }
-
     /// Removes the files that a restored server does not have, such as the manifest, and makes the others durable.
     pub(super) fn prepare(&self, streams: &[PathBuf]) -> Result<()> {
-        let sync = (self.sync.as_ref()).filter(|_| streams.len() > SYNCED_SINGLY_MAX);
-        for log in streams.iter().chain([&self.path]) {
+        let shared = (self.sync.as_ref()).filter(|_| streams.len() > SYNCED_SINGLY_MAX);
+        let streams = streams.iter().map(|it| (it, shared));
+        for (log, sync) in streams.chain([(&self.path, None)]) {
             let prepare = || {
                 for name in DISK.names(log)?.iter().filter(|it| *it != STREAMS) {
                     if !is_restored(name) {
@@ -187,35 +229,24 @@ impl Staging {
             };
             prepare().map_err(|it| failed("write", log, &it))?;
         }
-        sync.map_or(Ok(()), SharedSync::finish)
-    }
-
-    /// Durably moves the logs into a server's directory that has none.
-    pub(super) fn move_to(&self, server: &Path, streams: &[PathBuf]) -> Result<()> {
-        let to = server.join(STREAMS);
-        let move_all = || {
-            if !streams.is_empty() {
-                DISK.create_directory(&to)?;
-                for stream in streams {
-                    let place = entry_path(&to, stream.file_name().unwrap_or_default());
-                    // A directory stays if it has stray logs in it.
-                    match place.exists() {
-                        true => move_files(stream, &place)?,
-                        false => DISK.rename(stream, &place)?,
-                    }
-                }
-                DISK.sync_directory(&to)?;
-                DISK.sync_directory(&self.path.join(STREAMS))?;
-            }
-            move_files(&self.path, server)
-        };
-        move_all().map_err(|it| failed("write to", server, &it))
+        shared.map_or(Ok(()), SharedSync::finish)
     }
 }
 
 impl Drop for Staging {
     fn drop(&mut self) {
-        // Ignore errors: the next restore or server removes it.
-        let _ = DISK.remove(&self.path);
+        for path in self.elsewhere.iter().chain([&self.path]) {
+            // Ignore errors: the next restore or server removes it.
+            let _ = DISK.remove(path);
+        }
     }
+}
+
+/// Returns `false` if the directories are on different mounts.
+fn can_move(from: &Path, to: &Path) -> bool {
+    let [from, to] = [from, to].map(|it| it.join(PROBE));
+    fs::write(&from, "")
+        .and_then(|()| fs::rename(&from, &to))
+        .and_then(|()| fs::remove_file(&to))
+        .is_ok()
 }

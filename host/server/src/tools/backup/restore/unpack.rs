@@ -15,6 +15,7 @@ use proglog::{
 use proglog_engine::home::STREAMS;
 use tar::{Archive, Entry, EntryType};
 
+use super::staging::no_room;
 use crate::{
     Error, ErrorKind, Result,
     limits::reserve::Space,
@@ -32,7 +33,7 @@ const LEFT_FREE: Space = Space {
 };
 
 /// Unpacks into the empty directory `to`, and syncs nothing. With `only`, skips the streams in other directories.
-/// Calls `make_room` if a file does not fit.
+/// Calls `make_room` if a file does not fit. If that does not help, reads on to tell how much room is needed.
 pub(super) fn unpack(
     disk: &dyn Disk,
     input: &mut dyn Read,
@@ -45,6 +46,7 @@ pub(super) fn unpack(
         bytes: BufReader::new(input),
         allowed: &allowed,
     });
+    let (mut needed, mut room) = (LEFT_FREE, None);
     for entry in archive.entries().map_err(unreadable)? {
         let mut entry = entry.map_err(unreadable)?;
         allowed.set(u64::MAX);
@@ -55,14 +57,30 @@ pub(super) fn unpack(
             .and_then(|it| it.iter().next());
         if only.zip(stream).is_none_or(|(only, it)| it == only) || is_shared(&mut entry) {
             let bytes = entry.size().saturating_add(LEFT_FREE.bytes);
-            let fits = || disk.space(to).free.covers(Space { bytes, ..LEFT_FREE });
-            if !fits() && !make_room().map(|()| fits())? {
-                return Err(unwritable(to, &io::ErrorKind::StorageFull.into()));
+            // The streams may be on another mount.
+            let place = stream.map(|_| to.join(STREAMS)).filter(|it| it.exists());
+            let free = || disk.space(place.as_deref().unwrap_or(to)).free;
+            let fits = || free().covers(Space { bytes, ..LEFT_FREE });
+            if room.is_none() && !fits() && !make_room().map(|()| fits())? {
+                room = Some(Space {
+                    bytes: free().bytes.saturating_add(needed.bytes - LEFT_FREE.bytes),
+                    inodes: free()
+                        .inodes
+                        .saturating_add(needed.inodes - LEFT_FREE.inodes),
+                });
             }
-            create(&mut entry, to, &name, &mut buffer)?;
+            let blocks = entry.size().checked_next_multiple_of(4096);
+            needed.bytes = needed.bytes.saturating_add(blocks.unwrap_or(u64::MAX));
+            needed.inodes += 1;
+            if room.is_none() {
+                create(&mut entry, to, &name, &mut buffer)?;
+            }
         }
         io::copy(&mut entry, &mut io::sink()).map_err(unreadable)?;
         allowed.set(HEADER_BYTES_MAX);
+    }
+    if let Some(room) = room {
+        return Err(no_room(needed, room));
     }
     // The end mark has a second block of zeros. Read any padding too, so that the sender does not fail.
     let (mut rest, mut end) = (
@@ -183,12 +201,7 @@ fn unreadable(error: io::Error) -> Error {
 }
 
 fn unwritable(path: &Path, error: &io::Error) -> Error {
-    let message = match error.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            "the archive does not fit beside the present data; nothing was restored; enlarge the disk, or restore into an empty one".to_owned()
-        }
-        _ => format!("{}; nothing was restored", failed("write", path, error)),
-    };
+    let message = format!("{}; nothing was restored", failed("write", path, error));
     Error::new(ErrorKind::Io, message)
 }
 

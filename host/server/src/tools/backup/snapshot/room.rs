@@ -1,6 +1,6 @@
 //! Keeps a copy on a server's own disk from using the space that the server needs to take appends.
 
-use std::{collections::HashMap, fs, path::Path};
+use std::{collections::HashSet, fs, path::Path};
 
 use proglog::format::{STORE_SUFFIX, base_in_name};
 use proglog_engine::home::STREAMS;
@@ -85,26 +85,7 @@ pub(crate) fn space_of<'a>(
     logs: impl IntoIterator<Item = &'a Path>,
     are_linked: bool,
 ) -> Space {
-    sum(disk, logs, |is_sealed, seen, _| {
-        !(are_linked && is_sealed) && seen == 1
-    })
-}
-
-/// Estimates the space that removing these logs frees. A file that another log or a snapshot shares frees none.
-pub(crate) fn space_freed_by<'a>(
-    disk: &dyn Disk,
-    logs: impl IntoIterator<Item = &'a Path>,
-) -> Space {
-    sum(disk, logs, |_, seen, links| seen == links)
-}
-
-/// Adds up the files for which `counts(is a sealed store, names seen so far, all names)` holds.
-fn sum<'a>(
-    disk: &dyn Disk,
-    logs: impl IntoIterator<Item = &'a Path>,
-    counts: impl Fn(bool, u64, u64) -> bool,
-) -> Space {
-    let (mut bytes, mut inodes, mut shared) = (0, 0, HashMap::new());
+    let (mut bytes, mut inodes, mut seen) = (0, 0, HashSet::new());
     for log in logs {
         let names = disk.names(log).unwrap_or_default();
         let is_sealed = lost::is_sealed_store(&names);
@@ -114,14 +95,9 @@ fn sum<'a>(
             let Some(file) = disk.metadata(&path) else {
                 continue;
             };
-            let (seen, links) = match inode_of(&file).filter(|it| it.1 > 1 && file.is_file()) {
-                Some((inode, links)) => (
-                    *shared.entry(inode).and_modify(|it| *it += 1).or_insert(1),
-                    links,
-                ),
-                None => (1, 1),
-            };
-            if counts(is_sealed, seen, links) {
+            let shared = inode_of(&file).filter(|it| it.1 > 1 && file.is_file());
+            let is_first_name = shared.is_none_or(|(inode, _)| seen.insert(inode));
+            if is_first_name && !(are_linked && is_sealed) {
                 // An open log's index has a hole at its end.
                 bytes += used_bytes(&file).next_multiple_of(BLOCK_BYTES);
                 inodes += 1;
