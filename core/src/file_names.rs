@@ -11,6 +11,28 @@ pub const INDEX_SUFFIX: &str = ".index";
 /// The file that marks a log of a newer format. This version never writes it, and refuses a directory that has it.
 pub const FORMAT_FILE: &str = "proglog.format";
 
+/// The manifest of a snapshot, and the empty file that shows that it should have one.
+pub(crate) const SNAPSHOT_FILES: [&str; 2] = [".in-snapshot", "streams.manifest"];
+
+/// Returns whether a directory with these files is the snapshot of a single log, and not a part of a server's.
+pub(crate) fn is_snapshot(names: &[String]) -> bool {
+    let [sign, manifest] = SNAPSHOT_FILES;
+    let has = |file: &str| names.iter().any(|name| name == file);
+    let is_of_server = |name: &String| name.starts_with("streams") && name != manifest;
+    (has(manifest) || has(sign) && !has("stream.json"))
+        && !has("clock.json")
+        && !has("proglog.unfinished")
+        && !names.iter().any(is_of_server)
+}
+
+/// Returns whether a file that begins with these bytes may be an index: it is empty, or begins with relative offset 0.
+/// Without a store beside it, any other file with an index's name belongs to another program.
+#[doc(hidden)]
+#[must_use]
+pub fn may_be_index(start: &[u8]) -> bool {
+    start.iter().take(size_of::<u32>()).all(|&byte| byte == 0)
+}
+
 /// Fails if `directory` has the [`FORMAT_FILE`]. The error is [`Error::Io`], because callers take
 /// [`Error::InvalidArgument`] for a missing log, and [`Error::Corrupt`] for a reason to repair or replace it.
 pub(crate) fn check_format(directory: String, has_file: bool) -> Result<(), BoxedError> {

@@ -68,8 +68,8 @@ use self::{
     writer::{Writer, WriterState},
 };
 use crate::{
-    Backend, Error, Offset, Options, Report, Result, error::BoxedError, segment::remove_files,
-    sync::atomic::AtomicUsize,
+    Backend, Error, Offset, Options, Report, Result, error::BoxedError, file_names::is_snapshot,
+    segment::remove_files, storage::list_log, sync::atomic::AtomicUsize,
 };
 
 /// The components of a log, from the highest to the lowest. All clones of a log, its subscriptions and its background
@@ -120,7 +120,12 @@ impl<B: Backend> Shared<B> {
         };
         let list = SegmentList::new(&opened.sealed, opened.active.files())?;
         let status = Arc::new(Status::new(read_only));
-        let directory = Arc::new(Directory::new(backend, options, &status));
+        let directory = Arc::new(Directory::new(
+            backend,
+            options,
+            &status,
+            opened.is_snapshot,
+        ));
         let segments = Arc::new(Segments::new(list, &directory));
         let outbox = Arc::new(Outbox::new(&segments));
         let writer = Arc::new(Writer::new(opened.active, &segments));
@@ -260,6 +265,9 @@ impl<B: Backend> Shared<B> {
 
 /// Removes the files of the segments with these base offsets and of the outbox, and then the directory if it is empty.
 pub(super) fn remove_log(backend: &impl Backend, bases: &[Offset]) -> Result<(), BoxedError> {
+    if list_log(backend).is_ok_and(|names| is_snapshot(&names)) {
+        directory::remove_snapshot_files(backend)?;
+    }
     crate::segment::require_unheld(backend, bases)?;
     remove_files(backend, bases.iter().rev().copied())?;
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]

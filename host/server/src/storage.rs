@@ -2,4 +2,5 @@
 
 pub(crate) mod directory;
 pub(crate) mod files;
+pub(crate) mod foreign;
 pub(crate) mod home;

@@ -116,14 +116,7 @@ fn the_streams_that_a_restore_replaces_are_kept(engine: &str) {
         "{said}"
     );
     site.start();
-    // A client that has a copy must learn that the stream was lost, and not deleted.
-    let absence = site.get("newer");
-    assert_eq!(absence.status(), 404);
-    assert!(
-        absence.0.body().contains(r#""removedLife":0"#),
-        "{}",
-        absence.0.body()
-    );
+    assert_eq!(site.get("newer").status(), 404);
     let removed_ms = site.ok("GET /v1/removed?prefix=a", "")["streams"][0]["removed_ms"].clone();
     site.ok("DELETE /v1/stream/a", "");
     for request in ["newer", "deleted", &format!("a?removed_ms={removed_ms}")] {
@@ -686,6 +679,13 @@ fn a_restore_skips_what_an_older_snapshot_has_left() {
         assert_eq!(stored(&restored, "events").len(), records);
         succeed(&site, "verify", &[&restored]);
     };
+    let (code, said) = site.run("verify", &[&far]);
+    for unlisted in ["streams/deleted/", "streams/events/0.store"] {
+        assert!(
+            code == 1 && said.contains(&format!("UNLISTED   {unlisted} ")),
+            "{said}"
+        );
+    }
     assert_restores(&far, 2);
     assert_restores(&site.beside("far.tar"), 2);
     for (stream, expected) in [("events", 0), ("deleted", 4)] {

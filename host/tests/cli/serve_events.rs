@@ -173,6 +173,23 @@ fn a_snapshot_knows_of_a_deletion_just_before_it() {
     assert_eq!(events.with("removedLife")["removedLife"], life);
 }
 
+#[test]
+fn a_stream_that_a_restore_removes_counts_as_lost_and_not_as_deleted() {
+    let mut site = Site::new("native", &[]);
+    site.create("saved", &[], "1");
+    let snapshot = site.beside("snapshot");
+    proglog_host::snapshot(&site.dir, &snapshot).unwrap();
+    for name in ["newer", "deleted"] {
+        site.create(name, &[], "1");
+    }
+    site.ok("DELETE /v1/stream/deleted", "");
+    site.stop();
+    assert_eq!(site.run("restore", &[&snapshot, &"--dir", &site.dir]).0, 0);
+    site.start();
+    let mut events = Events::post(&site, &json!({ "streams": { "newer": "-1" } })).unwrap();
+    assert_eq!(events.with("removedLife")["removedLife"], 0);
+}
+
 fn followed_streams_resume_after_any_event(engine: &str) {
     let mut site = Site::new(engine, &[]);
     let names = ["a", "b/\"ä\"\n", "c"].map(|it| urlencoded(it.as_bytes()));

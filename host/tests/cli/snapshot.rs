@@ -29,7 +29,8 @@ fn a_copy_is_a_log_and_neither_changes_the_other(engine: &str) {
     for field in ["lowest_offset", "next_offset", "segments"] {
         assert_eq!(told[field], held[field]);
     }
-    let (source_files, copy_files) = (files(&log.dir), files(&copy));
+    let (source_files, mut copy_files) = (files(&log.dir), files(&copy));
+    copy_files.retain(|it| ![".in-snapshot", "streams.manifest"].contains(&&*it.0));
     assert_eq!(source_files, copy_files);
     // The two logs share their stores as hard links. Truncate the copy within such a store, and append there.
     printed(proglog(engine, "truncate", &[&copy, &"--after", &"5"]), b"");

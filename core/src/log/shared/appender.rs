@@ -135,6 +135,7 @@ impl<B: Backend> Appender<B> {
             .active()
             .has_room_for(batch.records(), batch.bytes_max)
             || !writer.may_skip_space_check(batch.bytes_max)
+            || self.directory.is_snapshot()
         {
             let Some(with_room) = self.with_room(writer, batch.records(), batch.bytes())? else {
                 return Ok(None);
@@ -164,6 +165,7 @@ impl<B: Backend> Appender<B> {
     ) -> Result<Option<WriterGuard<'a, B>>, BoxedError> {
         let (_wakes, mut writer) = (Postponed::begin(), writer);
         self.check_fits_index(records)?;
+        self.directory.end_snapshot()?;
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
         match self.space.with_space(writer, records, bytes)? {
             Some(with_space) => writer = with_space,

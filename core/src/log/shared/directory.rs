@@ -8,8 +8,14 @@ use super::{status::Status, subscribers::Postponed};
 use crate::{
     Backend, Error, Options, Result,
     error::BoxedError,
+    file_names::{SNAPSHOT_FILES, is_snapshot},
     segment::{SegmentFiles, sync_directory},
-    sync::{Condvar, Mutex, lock},
+    storage::list_log,
+    sync::{
+        Condvar, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+        lock,
+    },
 };
 
 /// Automatic preallocation requires free disk space of at least this multiple of the preallocated size.
@@ -21,6 +27,8 @@ pub(crate) const REMOVE_RECORDS: &str = "remove records from";
 pub(crate) struct Directory<B: Backend> {
     /// Whether files were created since the directory was last synced.
     has_unsynced_files: Mutex<bool>,
+    /// Whether the log was a snapshot when it was opened, and has had no append or truncation since.
+    is_snapshot: AtomicBool,
     /// The number of write guards.
     writes: Mutex<usize>,
     write_ended: Condvar,
@@ -30,8 +38,14 @@ pub(crate) struct Directory<B: Backend> {
 }
 
 impl<B: Backend> Directory<B> {
-    pub(crate) fn new(backend: B, options: Options, status: &Arc<Status>) -> Self {
+    pub(crate) fn new(
+        backend: B,
+        options: Options,
+        status: &Arc<Status>,
+        is_snapshot: bool,
+    ) -> Self {
         Self {
+            is_snapshot: is_snapshot.into(),
             has_unsynced_files: Mutex::default(),
             writes: Mutex::default(),
             write_ended: Condvar::new(),
@@ -67,6 +81,26 @@ impl<B: Backend> Directory<B> {
         }
         #[cfg(target_family = "wasm")]
         self.options.clock.now_ms().map(Duration::from_millis)
+    }
+
+    #[inline]
+    pub(crate) fn is_snapshot(&self) -> bool {
+        self.is_snapshot.load(Relaxed)
+    }
+
+    /// Makes a snapshot an ordinary log. Call it with the writer's lock before an append or a truncation, after which
+    /// the manifest would report losses, and have a restore skip the new segments.
+    pub(crate) fn end_snapshot(&self) -> Result<(), BoxedError> {
+        if !self.is_snapshot() {
+            return Ok(());
+        }
+        // List the files again, because a server may have taken the directory over.
+        let names = list_log(&self.backend)?;
+        if is_snapshot(&names) {
+            self.write(remove_snapshot_files)?;
+        }
+        self.is_snapshot.store(false, Relaxed);
+        Ok(())
     }
 
     /// Syncs the directory. A failure poisons the log, because the sync also covers the names of new segments.
@@ -164,4 +198,16 @@ impl<B: Backend> Directory<B> {
         }
         Error::io(action, self.backend.name(), io::Error::new(kind, short))
     }
+}
+
+/// Durably removes the manifest. Its sign goes first, because alone it would mean that the manifest was lost.
+pub(crate) fn remove_snapshot_files(backend: &impl Backend) -> Result<(), BoxedError> {
+    for name in SNAPSHOT_FILES {
+        match backend.remove(name) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            Err(e) => return Err(Error::io("remove", name, e)),
+            Ok(()) => sync_directory(backend)?,
+        }
+    }
+    Ok(())
 }

@@ -9,7 +9,10 @@ use super::{
 use crate::{
     Access, Backend, BackendFile, Error, Offset, Options, Report, Result,
     error::BoxedError,
-    file_names::{cut_name, index_base, is_garbage, replacement_target, rewritten_to, store_base},
+    file_names::{
+        cut_name, index_base, index_name, is_garbage, is_snapshot, may_be_index,
+        replacement_target, rewritten_to, store_base,
+    },
     memory,
     segment::{
         CompareAhead, Opened, Place, Segment, remove_files, settle_replacement, sync_directory,
@@ -24,6 +27,7 @@ pub(crate) struct OpenedLog<B: Backend> {
     pub(crate) active: Segment<B>,
     pub(crate) durable: Offset,
     pub(crate) report: Report,
+    pub(crate) is_snapshot: bool,
     /// Whether the directory has the file of an outbox.
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     pub(crate) is_shipped: bool,
@@ -79,18 +83,20 @@ impl Listing {
         else {
             return false;
         };
-        // Rule out an unrelated file: a real index is empty or begins with relative offset 0. If the file has vanished
-        // since the listing, assume that the reset removed it.
-        let mut offset = [0; size_of::<u32>()];
-        match backend.open(index, Access::Read) {
-            Ok(file) => file.read_at(&mut offset, 0).is_ok() && offset == [0; 4],
-            Err(e) => e.kind() == io::ErrorKind::NotFound,
-        }
+        // If the file has vanished since the listing, assume that the reset removed it.
+        is_own_index(backend, index).unwrap_or_else(|e| e.kind() == io::ErrorKind::NotFound)
     }
 
     pub(crate) fn has_index(&self, base: Offset) -> bool {
         self.names.iter().any(|name| index_base(name) == Some(base))
     }
+}
+
+/// Tells an index without a store from another program's file with such a name.
+fn is_own_index<B: Backend>(backend: &B, name: &str) -> io::Result<bool> {
+    let mut start = [0; size_of::<u32>()];
+    backend.open(name, Access::Read)?.read_at(&mut start, 0)?;
+    Ok(may_be_index(&start))
 }
 
 /// Opens the segments in a directory for reading, while another process may be writing. Returns `None` if there are no
@@ -188,6 +194,12 @@ fn open_listed<B: Backend>(
     sealed.extend_from_slice(&listed.bases);
     let Some(last) = sealed.pop() else {
         let first = options.initial_offset;
+        let index = index_name(first);
+        if names.contains(&index) && matches!(is_own_index(backend, &index), Ok(false)) {
+            let why = "it is not an index, but a new log needs its name; move it away";
+            let error = io::Error::new(io::ErrorKind::AlreadyExists, why);
+            return Err(Error::io("replace", index, error));
+        }
         let active = Segment::create(backend, first, options)?;
         sync_directory(backend)?;
         // Remove leftovers only now that the store exists. Until then, the index left by an interrupted reset signals
@@ -198,6 +210,7 @@ fn open_listed<B: Backend>(
             active,
             durable: first,
             report: Report::default(),
+            is_snapshot: is_snapshot(names),
             #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
             is_shipped,
         });
@@ -250,6 +263,7 @@ fn open_listed<B: Backend>(
         active: opened.segment,
         durable: opened.durable,
         report,
+        is_snapshot: is_snapshot(names),
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
         is_shipped,
     })
@@ -424,6 +438,7 @@ fn remove_leftovers<B: Backend>(
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
         let is_copy = is_copy || name == super::outbox::OUTBOX_COPY;
         if index_base(name).is_some_and(|base| !held.contains(&base))
+            && is_own_index(backend, name).unwrap_or(false)
             || is_copy
             || rewritten_to(name).is_some()
             || is_garbage(name)

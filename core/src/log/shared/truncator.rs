@@ -161,6 +161,9 @@ impl<B: Backend> Truncator<B> {
         let list = self.segments.list_owned();
         let count = count_in(&list);
         list.require_memory_to_copy()?;
+        if count > 0 {
+            self.directory.end_snapshot()?;
+        }
         self.segments.set_list(list.without_first(count));
         drop(writer);
         self.segments.close_first(&list, count);
@@ -206,6 +209,7 @@ impl<B: Backend> Truncator<B> {
         });
         let list_bytes = list.entries().len() * SegmentList::<B>::SEGMENT_BYTES;
         memory::require(scanned_bytes.saturating_add(list_bytes + CUT_BUFFER_BYTES))?;
+        self.directory.end_snapshot()?;
         let backend = self.directory.begin_write()?;
         let copy = self.copy_for_cut(&backend, &mut writer, &list, kept)?;
         require_unheld(&*backend, &list.bases()[untouched..])?;
@@ -331,6 +335,7 @@ impl<B: Backend> Truncator<B> {
         require_unheld(self.directory.backend(), self.segments.list().bases())?;
         // Seal the segments that are not sealed yet. Otherwise a crash could leave a torn segment with others after it.
         leader.seal_all()?;
+        self.directory.end_snapshot()?;
         (self.directory).write(|backend| self.replace_all_segments(backend, &mut writer))
     }
 

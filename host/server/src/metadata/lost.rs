@@ -27,7 +27,7 @@ use crate::{
     metadata::config::Config,
     storage::{
         directory::Entry,
-        files,
+        files, foreign,
         home::{
             RemovedName,
             disk::{Disk, failed},
@@ -47,11 +47,17 @@ pub(crate) fn first_base(names: &[String]) -> Option<Offset> {
     names.iter().filter_map(|it| base_in_name(it, STORE)).min()
 }
 
-/// Returns the highest base of an index without a store.
-pub(crate) fn last_lone_index(names: &[String]) -> Option<Offset> {
+/// Returns the bases of the indexes without a store, among the `names` in a directory.
+pub(crate) fn lone_indexes(
+    disk: &dyn Disk,
+    path: &Path,
+    names: &[String],
+) -> impl Iterator<Item = Offset> {
     let stores = HashSet::<_>::from_iter(names.iter().filter_map(|it| base_in_name(it, STORE)));
-    let indexes = names.iter().filter_map(|it| base_in_name(it, INDEX));
-    indexes.filter(|it| !stores.contains(it)).max()
+    names.iter().filter_map(move |name| {
+        base_in_name(name, INDEX)
+            .filter(|it| !stores.contains(it) && !foreign::is_index(disk, path, name))
+    })
 }
 
 /// The removed directories of each stream that was removed or replaced on purpose.
@@ -123,7 +129,8 @@ pub(crate) fn no_store(home: &Home) -> Error {
 /// Returns a store that is empty or missing beside an index with entries. A running server leaves such files too, so
 /// only the log can tell whether records are lost.
 pub(crate) fn doubtful_store(disk: &dyn Disk, path: &Path) -> Option<PathBuf> {
-    let names = disk.names(path).ok()?;
+    let mut names = disk.names(path).ok()?;
+    names.retain(|it| !foreign::is_index(disk, path, it));
     let size =
         |file: &Path| (disk.metadata(file).filter(|it| it.is_file())).map_or(0, |it| it.len());
     let indexes = names
@@ -151,8 +158,11 @@ pub(crate) fn lost_store(disk: &dyn Disk, home: &Home, names: &[String]) -> Opti
     let Some(store) = last_base(names, STORE) else {
         return Some(no_store(home));
     };
-    let base = last_base(names, INDEX).filter(|&it| it > store)?;
-    let index = home.backend.path()?.join(format!("{base}{INDEX}"));
+    let path = home.backend.path()?;
+    let base = lone_indexes(disk, path, names)
+        .max()
+        .filter(|&it| it > store)?;
+    let index = path.join(format!("{base}{INDEX}"));
     let has_entries = disk.read_start(&index, 1).is_ok_and(|it| !it.is_empty());
     let message = format!(
         "{home} has {base}{INDEX} but no {base}{STORE}, so its last records are missing; {ADVICE}"
@@ -252,8 +262,7 @@ pub(crate) fn mend_files(disk: &dyn Disk, home: &Home, path: &Path) -> Result<bo
     let names = list()?;
     if lost_store(disk, home, &names).is_some() {
         let last = last_base(&names, STORE);
-        let indexes = names.iter().filter_map(|it| base_in_name(it, INDEX));
-        let lone = Vec::from_iter(indexes.filter(|&it| Some(it) > last));
+        let lone = Vec::from_iter(lone_indexes(disk, path, &names).filter(|&it| Some(it) > last));
         // Beside an empty store, the repair of the log counts the index's records as lost, and keeps their offsets.
         (lone.iter()).try_for_each(|base| home.backend.write(&format!("{base}{STORE}"), b""))?;
         if last.is_none() && lone.is_empty() {

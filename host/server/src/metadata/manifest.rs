@@ -1,7 +1,8 @@
-//! `streams.manifest`: what the snapshot of a server holds, so that a copy which was cut off is not taken for whole.
+//! `streams.manifest`: what a snapshot holds, so that a copy which was cut off is not taken for whole.
 //!
 //! The directory and each stream have the empty file [`SIGN`] too, because the manifest itself may be missing. Without
-//! either, the snapshot is from an earlier release. A copy that a server has used is no snapshot any more.
+//! either, the snapshot is from an earlier release or from the library. A copy that a server has used is no snapshot any
+//! more. The core removes both files from the snapshot of a single log before an append or a truncation.
 
 mod relisting;
 mod snapshot;
@@ -107,6 +108,11 @@ pub(crate) fn lacks(home: &Home) -> Result<Option<Lacks>> {
         lacks.append(&mut manifest.lacked);
         lacks
     }))
+}
+
+/// Returns whether the directory is a snapshot that nothing has used as its live data.
+pub(crate) fn is_snapshot(home: &Home) -> bool {
+    matches!(Snapshot::open(home), Ok(Some(_)))
 }
 
 /// Returns what is outdated in a snapshot or in one of its streams, relative to `home`.

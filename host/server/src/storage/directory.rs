@@ -10,7 +10,7 @@ use proglog::{
 };
 use proglog_engine::home::STREAMS;
 
-use super::files::is_of_log;
+use super::{files::is_of_log, foreign};
 use crate::{
     Error, ErrorKind, Home, Result,
     metadata::{config::Config, lost::is_of_segment},
@@ -141,7 +141,7 @@ pub(crate) fn is_own(disk: &dyn Disk, directory: &Path, name: &str) -> bool {
         disk.metadata(&path).is_some_and(|it| it.is_dir())
             && (disk.names(&path)).is_ok_and(|names| names.iter().any(|it| is_of_segment(it)))
     };
-    is_of_log(name) && !is_stray_log()
+    is_of_log(name) && !is_stray_log() && !foreign::is_index(disk, directory, name)
 }
 
 /// Moves away what [`remove_log`] has left of a stream's directory, so that the stream can be created again.

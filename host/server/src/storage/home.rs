@@ -19,7 +19,7 @@ pub use self::open::{EngineKind, open, open_telling};
 pub(crate) use self::{
     clustered::{Racing, until_won},
     directory::{SPARE_DIRECTORY, SPARE_FILE, SPARE_INODES, WITHDRAWN_CONFIG_FILE},
-    json::{corrected, sealed},
+    json::{corrected, has_checksum, sealed},
     metadata_file::{Content, MetadataFile},
     name::{
         NAME_CHARS_MAX, REMOVED, RemovedName, UNFINISHED, directory_name, encoded_name, is_hashed,

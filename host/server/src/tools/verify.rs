@@ -21,7 +21,7 @@ use crate::{
     metadata::{config::Config, lost, manifest, summary},
     storage::{
         directory::{Entry, ServerDirectory},
-        files,
+        files, foreign,
         home::{
             CONFIG_FILE, corrected, directory_name,
             disk::{FileSystem, failed},
@@ -158,9 +158,7 @@ pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
         home_at(directory),
         is_stream.then(|| lost_files(directory)).flatten(),
     );
-    for file in
-        files::with(files::COPIED).filter(|it| is_stream || directory.join(it.name).exists())
-    {
+    for file in files::with(files::COPIED).filter(|it| is_stream || has_file(directory, it.name)) {
         match (file.check)(&home, file.name) {
             Err(error) if error.kind() == ErrorKind::Corrupt => {
                 damaged.push(DamagedFile::new(file.name, &error, file.loses));
@@ -184,6 +182,30 @@ pub fn missing_from_snapshot(directory: &Path) -> Result<Vec<String>> {
         .unwrap_or_default()
         .into_values()
         .collect())
+}
+
+/// Returns the paths of the streams and files in a snapshot that its manifest does not list, and that a restore skips.
+#[doc(hidden)]
+pub fn unlisted_in_snapshot(directory: &Path) -> Result<Vec<String>> {
+    Ok(Vec::from_iter(manifest::outdated(&home_at(directory))?))
+}
+
+/// Returns whether a log's directory has a metadata file with this name, and not another program's file.
+#[doc(hidden)]
+pub fn has_file(directory: &Path, name: &str) -> bool {
+    directory.join(name).exists() && !foreign::metadata_files(directory).contains(&name)
+}
+
+/// Fails if a directory has other programs' files that a server there would take for its own.
+#[doc(hidden)]
+pub fn check_servable(directory: &Path) -> Result<()> {
+    foreign::require_none(directory, &foreign::metadata_files(directory))
+}
+
+/// Returns whether a file is named like an index, but has no store and belongs to another program.
+#[doc(hidden)]
+pub fn is_foreign_index(directory: &Path, name: &str) -> bool {
+    foreign::is_index(&DISK, directory, name)
 }
 
 /// Returns a sentence for each stream that has vanished from a server's directory, or has lost a file that a stream need not have.
@@ -277,7 +299,7 @@ pub fn copy(from: &Path, to: &Path) -> Result<()> {
 /// Returns whether the stream in this directory has a summary.
 #[must_use]
 pub fn has_summary(directory: &Path) -> bool {
-    directory.join(summary::FILE).is_file()
+    directory.join(summary::FILE).is_file() && has_file(directory, summary::FILE)
 }
 
 pub(crate) fn home_at(directory: &Path) -> Home {

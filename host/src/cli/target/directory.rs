@@ -11,7 +11,7 @@ use proglog::{
     format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name},
 };
 use proglog_engine::home::CONFIG_FILE;
-use proglog_host::{CopiedStreams, DirectoryCopy, Engine, ErrorKind};
+use proglog_host::{CopiedStreams, DirectoryCopy, Engine, ErrorKind, metadata};
 
 use crate::cli::{
     failure::Failure,
@@ -45,6 +45,7 @@ pub(crate) fn indexes_without_store(directory: &Path) -> Vec<Offset> {
     let names = file_names(directory);
     let bases = names
         .iter()
+        .filter(|name| !metadata::is_foreign_index(directory, name))
         .filter_map(|name| base_in_name(name, INDEX_SUFFIX));
     let alone = bases.filter(|base| !names.contains(&format!("{base}.store")));
     let mut alone: Vec<Offset> = alone.filter(|&base| has_entries(base)).collect();

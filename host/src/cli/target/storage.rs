@@ -219,7 +219,9 @@ impl Storage {
         let last = record.and_then(|it| log.producer_last(it.producer()?.id).ok()?);
         let mut copies = metadata::redact_record(&self.path, log, offset, keeps_state)?;
         // A server's log needs no warning: `state.json` remembers the producer even after its last record is redacted.
-        if last.is_some_and(|it| it.offset == offset) && !self.path.join("state.json").exists() {
+        if last.is_some_and(|it| it.offset == offset)
+            && !metadata::has_file(&self.path, "state.json")
+        {
             note(
                 "this was the producer's last record, so the producer may append it again; also remove it at the source",
             );
@@ -300,7 +302,7 @@ impl Target for Storage {
     fn is_stream(&self) -> bool {
         match self.cluster {
             Some(_) => self.path.iter().any(|it| it == STREAMS),
-            None => self.path.join(CONFIG_FILE).exists(),
+            None => metadata::has_file(&self.path, CONFIG_FILE),
         }
     }
 
@@ -568,6 +570,11 @@ impl EngineArgs {
         }
         let storage = Storage::at(self, path);
         storage.directory().map(check_not_unpacking).transpose()?;
+        (storage
+            .directory()
+            .map(metadata::check_servable)
+            .transpose())
+        .map_err(Failure::of_options)?;
         let home = storage.home()?;
         if joins || storage.cluster == Some(Cluster::Postgres) {
             let home = home.to_joined().map_err(Failure::of_options)?;

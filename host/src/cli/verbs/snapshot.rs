@@ -26,7 +26,7 @@ use crate::cli::{
 /// Make a point-in-time copy of a log in another directory, or as a tar archive
 ///
 /// Another process may write to the log in the meantime: the copy then ends at some record, and never in the middle of
-/// a batch. The copy is a log of its own, to which you can append. It is on stable storage when the command ends.
+/// a batch. The copy is a log of its own, and has a manifest until you append to it or truncate it. It is on stable storage when the command ends.
 /// Until then every command and the server refuse it. If the command is interrupted, run it again.
 ///
 /// If the file system has hard links, both logs share the stores of sealed segments, so the copy takes little space.

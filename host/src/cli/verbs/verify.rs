@@ -27,7 +27,8 @@ use crate::cli::{
 /// Check every byte of a log; exit with 1 if it is damaged
 ///
 /// In a server's directory, this also checks all streams and the metadata files. It leaves out a stream that the server
-/// removes meanwhile, and warns of stray logs: those below streams/ that are not streams.
+/// removes meanwhile, and warns of stray logs: those below streams/ that are not streams. A snapshot must have exactly
+/// the streams and files that its manifest lists.
 ///
 /// The log is never changed. A torn tail or a bad index is reported as a note, not as damage: no acknowledged record is
 /// lost, and the next append repairs the file.
@@ -50,7 +51,8 @@ pub(crate) struct Verify {
     ///
     /// The report says whether the log is sound. For each segment, it has the number of records, the state of the index
     /// and the damage. `metadata` lists damaged metadata files, and `streams` has a report for each stream. A
-    /// stream that could not be checked has an `error`. `missing` names the streams and files that should be there.
+    /// stream that could not be checked has an `error`. `missing` names the streams and files that should be there, and
+    /// `unlisted` those in a snapshot that do not belong to it.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -82,6 +84,8 @@ struct Verdict {
     streams: Vec<Verdict>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     missing: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unlisted: Vec<String>,
 }
 
 impl Verify {
@@ -112,7 +116,8 @@ impl Verify {
         }
         verdict.missing = metadata::missing_from_snapshot(dir)?;
         verdict.missing.extend(metadata::missing_from_server(dir)?);
-        verdict.sound &= verdict.missing.is_empty();
+        verdict.unlisted = metadata::unlisted_in_snapshot(dir)?;
+        verdict.sound &= verdict.missing.is_empty() && verdict.unlisted.is_empty();
         match refusal {
             Some(e) if verdict.sound => return Err(e.into()),
             // Do not hide the damage of other streams.
@@ -127,6 +132,10 @@ impl Verify {
             print_streams(&mut out, &verdict.streams)?;
             for missing in &verdict.missing {
                 writeln!(out, "MISSING    {}", visible(missing.as_bytes()))?;
+            }
+            for path in &verdict.unlisted {
+                let why = "is not in the snapshot's manifest, so a restore skips it; delete it if an older snapshot has left it";
+                writeln!(out, "UNLISTED   {} {why}", visible(path.as_bytes()))?;
             }
         }
         // Ignore a broken pipe, so that the exit code still reports damage.
@@ -181,6 +190,7 @@ impl Verify {
             metadata,
             streams: Vec::new(),
             missing: Vec::new(),
+            unlisted: Vec::new(),
         })
     }
 }

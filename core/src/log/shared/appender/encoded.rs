@@ -134,6 +134,7 @@ impl<B: Backend> Appender<B> {
             return Ok(false);
         };
         self.segments.list().require_memory_to_copy()?;
+        self.directory.end_snapshot()?;
         // The gap's segment is created with a non-empty index, which recovery takes as proof that all earlier segments
         // were sealed.
         leader.seal_with_active(&mut writer)?;

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use super::{FILE, Lacks, Manifest, Snapshot, path_in, snapshot::Stores};
+use super::{FILE, Lacks, Manifest, Snapshot, earlier_lacks, path_in, snapshot::Stores};
 use crate::{EngineKind, Home, Result, storage::files};
 
 /// Renews a snapshot's manifest when it is dropped, after a command has acted as its server.
@@ -83,6 +83,10 @@ impl Change {
     }
 
     fn finish(&mut self) -> Result<()> {
+        // A truncation has made the snapshot of a single log an ordinary log.
+        if self.snapshot.read()?.is_none() && earlier_lacks(&self.snapshot.home)?.is_none() {
+            return Ok(());
+        }
         // The change may have created a stream in the place of a missing one.
         self.record_lacks();
         // A compaction may have merged current records into an outdated store. All of that log then counts as current.

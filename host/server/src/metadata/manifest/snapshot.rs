@@ -33,7 +33,7 @@ const READ_AT_ONCE: usize = 4;
 
 pub(super) type Stores = BTreeSet<(String, String, u64)>;
 
-/// A directory that may be the snapshot of a server. Its logs go by the keys of [`Lacks`].
+/// A directory that may be a snapshot. Its logs go by the keys of [`Lacks`].
 pub(super) struct Snapshot {
     pub(super) home: Home,
     disk: Arc<dyn Disk>,
@@ -76,7 +76,7 @@ impl Snapshot {
             None if !self.logs()?.iter().any(|it| is_marked(it)) => return Ok(None),
             _ => {}
         }
-        let lack = format!("{FILE} is missing or damaged, so any stream may be missing");
+        let lack = format!("{FILE} is missing or damaged, so any stream or file may be missing");
         Ok(Some(Manifest {
             lacked: [(String::new(), lack)].into(),
             ..Manifest::default()
@@ -107,6 +107,7 @@ impl Snapshot {
         let lacks = logs.filter_map(|(name, listed)| {
             let lack = self.lack_of(name, listed)?;
             let sentence = match &*percent_decode_str(name).decode_utf8_lossy() {
+                "" if manifest.logs.len() == 1 => format!("the log {lack}"),
                 "" => format!("the log at / {lack}"),
                 name => format!("stream {name:?} {lack}"),
             };

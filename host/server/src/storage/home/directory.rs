@@ -20,7 +20,10 @@ use super::{
     CONFIG_FILE, Home, HomeBackend, REMOVED, UNFINISHED,
     disk::{Disk, FileSystem, Identity, failed},
 };
-use crate::{Engine, EngineKind, Error, ErrorKind, Mode, Result, storage::directory::RESTORING};
+use crate::{
+    Engine, EngineKind, Error, ErrorKind, Mode, Result,
+    storage::{directory::RESTORING, foreign},
+};
 
 /// See [`Home::withdraw_config`].
 pub(crate) const WITHDRAWN_CONFIG_FILE: &str = "stream.json.removed";
@@ -99,6 +102,13 @@ impl Directory {
         self.disk.identity(path).is_some()
     }
 
+    /// Returns whether `file` belongs to another program. A server has checked its directory when it took that over.
+    fn is_foreign(&self, file: &str) -> bool {
+        self.path == self.server.path
+            && self.server.identity.get().is_none()
+            && self.disk.foreign_files(&self.path).contains(&file)
+    }
+
     /// Fails if the directory at `path` was removed or replaced since its identity was recorded in `first`.
     fn check_same(&self, path: &Path, first: &OnceLock<Identity>) -> Result<()> {
         // Read `first` before the disk: another thread may create the directory and set `first` in between.
@@ -119,6 +129,9 @@ impl Directory {
     /// Removes a file, and any temporary file left by an interrupted replacement. Does not sync.
     fn unlink(&self, file: &str) -> Result<()> {
         self.check_in_charge()?;
+        if self.is_foreign(file) {
+            return Ok(());
+        }
         for file in [&format!("{file}.new"), file].map(|name| self.path.join(name)) {
             let removed = match self.disk.exists(&file) {
                 Ok(true) => self.disk.remove_file(&file),
@@ -132,6 +145,9 @@ impl Directory {
     /// Replaces `file` durably: calls `write` with a temporary path, then renames that file.
     fn replace(&self, file: &str, write: impl FnOnce(&Path) -> io::Result<()>) -> Result<()> {
         self.check_in_charge()?;
+        if self.is_foreign(file) {
+            return foreign::require_none(&self.path, &[file]);
+        }
         let new = self.path.join(format!("{file}.new"));
         let renamed = write(&new).and_then(|()| self.rename(&new, &self.path.join(file)));
         renamed.map_err(|error| failed("write to", &self.path, &error))
@@ -182,6 +198,7 @@ impl HomeBackend for Directory {
     }
 
     fn take_over(&self) -> Result<()> {
+        foreign::require_none(&self.path, &self.disk.foreign_files(&self.path))?;
         if let Some(identity) = self.disk.identity(&self.path) {
             self.server.identity.get_or_init(|| identity);
         } else {
@@ -225,13 +242,14 @@ impl HomeBackend for Directory {
         self.sync_name(path).map_err(failed)
     }
 
-    fn read_start(&self, file: &str, bytes: usize) -> Result<Option<Vec<u8>>> {
-        let file = self.path.join(file);
+    fn read_start(&self, name: &str, bytes: usize) -> Result<Option<Vec<u8>>> {
+        let file = self.path.join(name);
         match self.disk.read_start(&file, bytes) {
             // Report the file as missing only if the server's directory is still in place.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 self.check_in_charge().map(|()| None)
             }
+            _ if self.is_foreign(name) => Ok(None),
             read => read
                 .map(Some)
                 .map_err(|error| failed("read", &file, &error)),

@@ -22,7 +22,7 @@ use super::SharedStores;
 pub(crate) use crate::system::{Identity, SyncAll};
 use crate::{
     Engine, EngineKind, Mode, Result, hash,
-    storage::files::remove_lone_marker,
+    storage::{files::remove_lone_marker, foreign},
     system::{file_system_sync, inode_of, open_to_change},
 };
 
@@ -56,6 +56,10 @@ pub(crate) trait Disk: Send + Sync {
     /// Returns what the file system knows of a file, without following a symbolic link. The simulator has no answer.
     fn metadata(&self, _file: &Path) -> Option<fs::Metadata> {
         None
+    }
+    /// Returns the [foreign](foreign::metadata_files) files in a directory that are named like metadata files.
+    fn foreign_files(&self, _directory: &Path) -> Vec<&'static str> {
+        Vec::new()
     }
     /// Like [`Disk::read`], but may stop after this many bytes.
     fn read_start(&self, file: &Path, _bytes: usize) -> io::Result<Vec<u8>> {
@@ -160,6 +164,10 @@ impl Disk for FileSystem {
 
     fn metadata(&self, file: &Path) -> Option<fs::Metadata> {
         with_current(file, |it| fs::symlink_metadata(it)).ok()
+    }
+
+    fn foreign_files(&self, directory: &Path) -> Vec<&'static str> {
+        foreign::metadata_files(directory)
     }
 
     fn read_start(&self, file: &Path, bytes: usize) -> io::Result<Vec<u8>> {

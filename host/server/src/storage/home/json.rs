@@ -92,6 +92,11 @@ fn split_braces(json: &[u8]) -> (&[u8], &[u8]) {
     )
 }
 
+/// Returns whether a file ends with a checksum, even a wrong one.
+pub(crate) fn has_checksum(json: &[u8]) -> bool {
+    checksum_matches(json).is_some()
+}
+
 /// Returns whether the checksum matches, or `None` if the file has none.
 fn checksum_matches(json: &[u8]) -> Option<bool> {
     let (content, _) = split_braces(json.trim_ascii_end());

@@ -33,7 +33,8 @@ use crate::{
     },
     storage::{
         directory::{Entry, ServerDirectory},
-        files::{is_replaced, remove_lone_marker},
+        files::remove_lone_marker,
+        foreign,
         home::{
             CONFIG_FILE, directory_name,
             disk::{Disk, FileSystem, Guard, failed},
@@ -179,9 +180,9 @@ impl Restore<'_> {
         let is_ours = has(clock::FILE)
             || has(CopyOwner::MARK)
             || names.iter().any(|it| lost::is_of_segment(it));
-        let why = if has(CONFIG_FILE) {
+        let why = if verify::has_file(self.server, CONFIG_FILE) {
             "is a stream; give the --dir of `proglog serve`, and the stream's name as --stream"
-        } else if !is_ours && (has_streams(self.server) || names.iter().any(|it| is_replaced(it))) {
+        } else if !is_ours && has_streams(self.server) {
             "has no log, but files that a restore would replace; give the --dir of `proglog serve`, or an empty directory"
         } else {
             return Ok(());
@@ -239,6 +240,8 @@ impl Restore<'_> {
         let one = find_stream(from, self.stream, &outdated)?;
         let name = one.as_ref().map(|it| &*it.1.name);
         ServerDirectory(&to).check_formats(name)?;
+        check_not_snapshot(&to, name)?;
+        check_foreign_files(snapshot, self.server, name.is_some())?;
         let mut selection = match one {
             Some((home, config)) => Selection {
                 logs: vec![path_of(&home)?],
@@ -380,6 +383,18 @@ fn check_whole(snapshot: &Home, stream: Option<&str>, may_be_incomplete: bool) -
         Some(lacks) => (true, lacks),
         None => (false, catalog::lacks_of_served(snapshot)?),
     };
+    if !is_listed && stream.is_none() {
+        // Without a manifest, only an index can show that the last store is missing.
+        let (path, root) = (path_of(snapshot)?, String::new());
+        let names = DISK.names(&path).unwrap_or_default();
+        let base = lost::lone_indexes(&DISK, &path, &names).max();
+        if let Some(base) = base.filter(|_| {
+            lost::first_base(&names).is_some()
+                && lost::lost_store(&DISK, snapshot, &names).is_some()
+        }) {
+            lacks.insert(root, format!("the log lacks {base}{}", lost::STORE));
+        }
+    }
     if let Some(name) = stream.and_then(directory_name) {
         lacks.retain(|it, _| it.is_empty() || *it == name);
     }
@@ -460,13 +475,44 @@ fn check_apart(snapshot: &Path, server: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Refuses to replace a snapshot, or one `stream` in it, which nearly always means that the arguments are swapped.
+fn check_not_snapshot(server: &Home, stream: Option<&str>) -> Result<()> {
+    let is_added =
+        |name| home_of(server, name).is_ok_and(|it| path_of(&it).is_ok_and(|it| !it.exists()));
+    // An interrupted restore may have left a part of a served snapshot's files.
+    if stream.is_some_and(is_added) || server.mark()?.is_some() || !manifest::is_snapshot(server) {
+        return Ok(());
+    }
+    Err(refuse(format!(
+        "{server} is a snapshot; give the snapshot first, and the directory to replace as --dir; to replace this \
+         snapshot all the same, delete it first"
+    )))
+}
+
+/// Refuses to overwrite another program's files, or to put a server beside those that it would take for its own.
+fn check_foreign_files(snapshot: &Path, server: &Path, is_one_stream: bool) -> Result<()> {
+    let is_server = is_one_stream || is_of_server(snapshot);
+    let mut files = foreign::metadata_files(server);
+    files.retain(|it| is_server || verify::has_file(snapshot, it));
+    let names = DISK.names(server).unwrap_or_default();
+    let is_taken = |name: &str| match is_one_stream {
+        true => name == "0.index",
+        false => snapshot.join(name).exists(),
+    };
+    let indexes = names
+        .iter()
+        .filter(|it| is_taken(it) && foreign::is_index(&DISK, server, it));
+    let files = Vec::from_iter(indexes.map(String::as_str).chain(files));
+    foreign::require_none(server, &files)
+}
+
 fn has_streams(server: &Path) -> bool {
     let home = Home::directory(EngineKind::Native, server);
     ServerDirectory(&home).scan().is_ok_and(|it| !it.is_empty())
 }
 
 fn is_of_server(snapshot: &Path) -> bool {
-    snapshot.join(clock::FILE).exists() || has_streams(snapshot)
+    verify::has_file(snapshot, clock::FILE) || has_streams(snapshot)
 }
 
 /// Refuses to replace a server's streams by a single log, which is nearly always a wrong argument.
@@ -518,7 +564,7 @@ fn find_stream(
 fn verify(snapshot: &Path, logs: &[PathBuf], progress: &(dyn Fn(u64) + Sync)) -> Result<()> {
     let done = AtomicU64::new(0);
     let is_sound = |log: &Path| {
-        let is_stream = log != snapshot || log.join(CONFIG_FILE).exists();
+        let is_stream = log != snapshot || verify::has_file(log, CONFIG_FILE);
         let is_sound = verify::verify(log, is_stream)?.is_empty()
             && DISK.inspect_log(log)?.verify()?.is_sound();
         progress(done.fetch_add(1, SeqCst) + 1);

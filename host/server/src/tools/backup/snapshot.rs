@@ -148,11 +148,11 @@ impl DirectoryCopy {
         self.capture.skips_unwritten = true;
     }
 
-    /// Gives the copy of a server a manifest, by which a restore recognizes missing parts.
+    /// Gives the copy a manifest, by which a restore recognizes missing parts.
     #[doc(hidden)]
     pub fn add_manifest(&mut self) {
         self.capture.add_manifest();
-        self.writer.has_manifest = self.capture.manifest.is_some();
+        self.writer.has_manifest = true;
     }
 
     /// Returns the copy's current path, which may be temporary.

@@ -21,7 +21,7 @@ use crate::{
         CopiedState,
         clock::{self, ServerClock},
     },
-    tools::verify::home_at,
+    tools::verify::{has_file, home_at},
 };
 
 /// The records that [`remove_records`] removes.
@@ -135,7 +135,7 @@ fn remove_in<T>(
             summary::remove_leftover(&home)?;
         }
     }
-    if !matches!(removal, Removal::After(_)) && directory.join(positions::FILE).exists() {
+    if !matches!(removal, Removal::After(_)) && has_file(directory, positions::FILE) {
         // Update positions that a killed follower left stale. Ignore errors: a removal must work on a full disk.
         let now_ms = Clock::default().now_ms().unwrap_or_default();
         let request = positions::FollowerRequest::default();

@@ -92,7 +92,7 @@ impl Inventory {
         };
         let was_lost = |part| self.lost & part != 0;
         // A removal takes the index too, unless it is interrupted.
-        let lone_index = lost::last_lone_index(&names);
+        let lone_index = lost::lone_indexes(disk, path, &names).max();
         let missing = self.first.and_then(|base| {
             let is_gone = was_lost(SEGMENT) && !has(&format!("{base}{}", lost::STORE));
             is_gone

@@ -18,7 +18,7 @@ use std::{
     path::Path,
 };
 
-use proglog::{Options, system::entry_path};
+use proglog::{Options, format::STORE_SUFFIX, system::entry_path};
 use proglog_engine::home::STREAMS;
 
 use super::{
@@ -35,6 +35,7 @@ use crate::{
     storage::{
         directory::{Entry, ServerDirectory, is_own, vacate},
         files::{is_of_log, is_replaced},
+        foreign,
         home::{
             CONFIG_FILE, RemovedName,
             disk::{Disk, failed},
@@ -260,6 +261,7 @@ fn strays_in_mark(server: &Home) -> Result<Option<BTreeSet<String>>> {
 fn remove_logs(server: &Home, old: &[Entry], restored: &BTreeSet<String>) -> Result<()> {
     let ((disk, path), mut names) = (place(server)?, restored.clone());
     names.extend(old.iter().map(Entry::directory_name));
+    let replaced = replaced_files(&**disk, path)?;
     ServerDirectory(server).clear(&names)?;
     for name in names.difference(restored) {
         let left = entry_path(&path.join(STREAMS), name);
@@ -271,16 +273,28 @@ fn remove_logs(server: &Home, old: &[Entry], restored: &BTreeSet<String>) -> Res
             );
         }
     }
-    let files = disk.names(path).map_err(|it| failed("read", path, &it))?;
-    // The simulator's names of directories end with a slash.
-    for name in files
-        .iter()
-        .filter(|it| is_replaced(it.trim_end_matches('/')))
-    {
+    for name in &replaced {
         let file = entry_path(path, name);
         (disk.remove(&file)).map_err(|it| failed("remove", &file, &it))?;
     }
     (disk.sync_directory(path)).map_err(|it| failed("sync", path, &it))
+}
+
+/// Returns the files of the log at `/` and of its server, in the order of their removal.
+fn replaced_files(disk: &dyn Disk, server: &Path) -> Result<Vec<String>> {
+    let mut names = disk
+        .names(server)
+        .map_err(|it| failed("read", server, &it))?;
+    let others = disk.foreign_files(server);
+    // The simulator's names of directories end with a slash.
+    names.retain(|it| {
+        is_replaced(it.trim_end_matches('/'))
+            && !others.contains(&&**it)
+            && !foreign::is_index(disk, server, it)
+    });
+    // A damaged file must go before those that show whose it is, in case the removal is interrupted.
+    names.sort_by_key(|it| (it.starts_with(STREAMS), it.ends_with(STORE_SUFFIX)));
+    Ok(names)
 }
 
 /// Durably moves a log and its `streams` into a server's directory that has none.

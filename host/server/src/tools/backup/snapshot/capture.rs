@@ -5,8 +5,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use proglog_engine::home::STREAMS;
-
 use super::log::{Captured, Source};
 use crate::{
     Error, Result,
@@ -18,7 +16,7 @@ use crate::{
         directory::Entry,
         home::{CONFIG_FILE, directory_name},
     },
-    streams::{clock, standalone::catalog::find_losses},
+    streams::standalone::catalog::find_losses,
     tools::{
         backlog::{check_server, wait_for_stream, written_streams},
         strays::Strays,
@@ -71,12 +69,8 @@ impl Capture {
         Ok(capture)
     }
 
-    /// Gives the copy a manifest, if the source is a server's directory.
     pub(super) fn add_manifest(&mut self) {
-        let has = |name| self.source.disk.identity(&self.source.path.join(name));
-        if has(STREAMS).or(has(clock::FILE)).is_some() {
-            self.manifest.get_or_insert_default();
-        }
+        self.manifest.get_or_insert_default();
     }
 
     /// Waits for the server's journal, and passes its streams' directories to `copy`. Also returns an error for each stream

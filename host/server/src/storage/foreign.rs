@@ -1,0 +1,103 @@
+//! Tells proglog's files from other programs' files with the same names, such as `state.json` or `2026.index`.
+//!
+//! In the directory of a server or a stream, all metadata names are proglog's, so a wrong content is damage. Beside a plain
+//! log, or in a directory without a log, the content decides. No command may read, replace or delete a foreign file.
+
+use std::{collections::BTreeMap, fs, io, path::Path};
+
+use proglog::format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name, may_be_index};
+use proglog_engine::home::STREAMS;
+use serde::de::DeserializeOwned;
+
+use super::{
+    files::{CATALOG_FILE, FILES},
+    home::{CONFIG_FILE, SPARE_FILE, disk::Disk, has_checksum},
+};
+use crate::{
+    Error, ErrorKind, Result,
+    limits::reserve,
+    log::{JOURNAL_SIGN, Position, READERS_FILE},
+    metadata::{checkpoint, config::Config, manifest, seal, summary},
+    streams::clock,
+};
+
+/// Returns the names of the foreign files in a directory that are named like metadata files.
+pub(crate) fn metadata_files(directory: &Path) -> Vec<&'static str> {
+    let is_ordinary = |name: &&str| name.ends_with(".json") || *name == summary::FILE;
+    let exists = |name: &&str| fs::symlink_metadata(directory.join(name)).is_ok();
+    match is_of_server(directory) {
+        true => Vec::new(),
+        false => (FILES
+            .iter()
+            .map(|it| it.name)
+            .filter(is_ordinary)
+            .filter(exists))
+        .filter(|it| !has_own_content(directory, it))
+        .collect(),
+    }
+}
+
+/// Fails if there are any foreign `files`, because the caller needs their names.
+pub(crate) fn require_none(directory: &Path, files: &[&str]) -> Result<()> {
+    files.is_empty().then_some(()).ok_or_else(|| {
+        let message = format!(
+            "{} has another program's {}, and proglog needs that name for a file of its own; move it away, or give another directory",
+            directory.display(),
+            files.join(" and ")
+        );
+        Error::new(ErrorKind::InvalidArgument, message)
+    })
+}
+
+/// Returns whether a file is named like an index, but has no store and does not begin like an index.
+pub(crate) fn is_index(disk: &dyn Disk, directory: &Path, name: &str) -> bool {
+    base_in_name(name, INDEX_SUFFIX).is_some_and(|base| {
+        let store = directory.join(format!("{base}{STORE_SUFFIX}"));
+        disk.identity(&store).is_none()
+            && (disk.read_start(&directory.join(name), size_of::<u32>()))
+                .is_ok_and(|it| !may_be_index(&it))
+    })
+}
+
+/// Returns whether a directory is a server's or a stream's, or a copy of one.
+fn is_of_server(directory: &Path) -> bool {
+    let has = |name: &str| directory.join(name).exists();
+    let is_in_streams = || {
+        let parent = directory.canonicalize();
+        parent.is_ok_and(|it| it.parent().is_some_and(|it| it.ends_with(STREAMS)))
+    };
+    [CATALOG_FILE, SPARE_FILE, reserve::FILE, JOURNAL_SIGN]
+        .into_iter()
+        .any(has)
+        || has(STREAMS) && has(manifest::FILE)
+        || is_in_streams() && (has(CONFIG_FILE) || has(&format!("../../{}", clock::FILE)))
+        || [CONFIG_FILE, clock::FILE, checkpoint::FILE, seal::FILE]
+            .into_iter()
+            .any(|it| has_own_content(directory, it))
+}
+
+fn has_own_content(directory: &Path, name: &str) -> bool {
+    fn parses<T: DeserializeOwned>(content: &[u8]) -> bool {
+        serde_json::from_slice::<T>(content).is_ok()
+    }
+    let file = directory.join(name);
+    // Only a stream has a summary.
+    if name == summary::FILE || !file.is_file() {
+        return false;
+    }
+    match fs::read(file) {
+        Ok(content) if has_checksum(&content) => true,
+        // The first release wrote these files without a checksum.
+        Ok(content) => match name {
+            CONFIG_FILE => parses::<Config>(&content),
+            checkpoint::FILE => parses::<checkpoint::Checkpoint>(&content),
+            READERS_FILE => parses::<BTreeMap<String, Position>>(&content),
+            _ => false,
+        },
+        // The caller meets the error too, and reports it.
+        Err(error) => !matches!(
+            error.kind(),
+            io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied
+        ),
+    }
+}
