@@ -53,6 +53,16 @@ test("a redacted record is gone, and a time leads to a record", async () => {
   assert.ok(!Buffer.concat(stores).includes("secret"));
 });
 
+test("a wrong time misleads no search once it is redacted, and retention removes records after a long pause", async () => {
+  const log = await Log.open(join(scratch.path, "wrong-time"));
+  for (const timestampMs of [1000, 4_102_444_800_000, 2000, 3000]) await log.append("x", { timestampMs });
+  await log.redact(1n);
+  assert.equal(await log.offsetSince(2500), 3n);
+  await log.enforceRetention({ ageMaxMs: 3_600_000, nowMs: Date.now() + 90 * 86_400_000 });
+  assert.equal(log.lowestOffset, 4n);
+  await log.close();
+});
+
 test("batches of up to megabytes come back whole, also from a buffer that is used again", async () => {
   const log = await Log.open(join(scratch.path, "large"));
   for (const bytes of [2000, 10_000, 50_000, 250_000, 1_250_000]) {

@@ -279,7 +279,8 @@ impl<F: AsRef<[u8]>> Record<F> {
     }
 
     /// Returns the latest timestamp in the log up to this record, or `None` if this record has no timestamp. This time
-    /// never decreases from one record to the next. [`Sequencer::encode`](crate::Sequencer::encode) needs it.
+    /// never decreases from one record to the next, so it may be that of a removed record.
+    /// [`Sequencer::encode`](crate::Sequencer::encode) needs it.
     #[must_use]
     pub fn latest_ms(&self) -> Option<u64> {
         some_time(self.layout.latest_ms)

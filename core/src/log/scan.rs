@@ -60,12 +60,13 @@ impl<B: Backend> Log<B> {
 
     /// Iterates over the records, starting with the first one whose timestamp is `timestamp_ms` or later, in
     /// milliseconds since 1970-01-01 UTC. Later records can have earlier timestamps. A record without a timestamp
-    /// counts as having the timestamp of the next record that has one. If the record to start with was truncated, the
-    /// scan starts at the lowest offset.
+    /// counts as having the timestamp of the next record that has one. Removed records do not count, so
+    /// [redacting](Log::redact) a record with a wrong time corrects the search.
     ///
     /// The starting record is found by binary search, which works because each frame stores the maximum timestamp so
-    /// far. A log forgets that maximum if, when it is opened or truncated, its last 10,000 records or 64 MiB have no
-    /// timestamp. If earlier timestamps are then appended, the scan may start too late.
+    /// far. If the record with that maximum was removed, the search reads on from there, and remembers which segments
+    /// it can skip next time. A log forgets the maximum if, when it is opened or truncated, its last 10,000 records or
+    /// 64 MiB have no timestamp. If earlier timestamps are then appended, the scan may start too late.
     ///
     /// # Errors
     ///

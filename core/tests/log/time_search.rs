@@ -1,6 +1,13 @@
 //! Tests searches by time in logs with removed, damaged or untimed records.
 
-use proglog::{Drafts, Durability, Log, MemoryBackend, NewRecord, Offset, Options, Result};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use proglog::{
+    Compaction, Drafts, Durability, Log, MemoryBackend, NewRecord, Offset, Options, Result,
+};
 
 use super::{hooked::Hooked, small_logs::segments_of};
 
@@ -83,5 +90,77 @@ fn untimed_appends_after_opening_do_not_hide_the_latest_timestamp() -> Result<()
     log.append_batch(vec![at(0); 10_000])?;
     log.append(at(100))?;
     assert_eq!(log.first_since(500)?, Offset(0));
+    Ok(())
+}
+
+#[test]
+fn a_search_finds_the_first_of_the_records_that_are_left() -> Result<()> {
+    let mut rng = fastrand::Rng::with_seed(proglog_seeds::first());
+    for _ in 0..20 {
+        let files = MemoryBackend::new();
+        let open = || Log::open_on(files.clone(), segments_of(4));
+        let mut log = open()?;
+        for step in 1..150 {
+            let (lowest, next) = (log.lowest_offset().0, log.next_offset().0);
+            let any = (lowest < next).then(|| Offset(rng.u64(lowest..next)));
+            let key = [rng.u8(..20)];
+            match (rng.u8(..30), any) {
+                (0, Some(offset)) => log.truncate_before(offset)?,
+                (1, Some(offset)) => log.truncate_after(offset)?,
+                (2..6, Some(offset)) if log.read(offset).is_ok() => _ = log.redact(offset)?,
+                (6, _) => _ = log.compact(&Compaction::new())?,
+                (7, _) => {
+                    log.close()?;
+                    log = open()?;
+                }
+                (8, _) => _ = log.append(at(u64::MAX - rng.u64(..3)).key(&key))?,
+                (9..12, _) => _ = log.append(at(0))?,
+                (12..16, _) => _ = log.append(at(rng.u64(1..200)).key(&key))?,
+                _ => _ = log.append(at(step).key(&key))?,
+            }
+            let records: Vec<_> = log.scan(..).collect::<Result<_>>()?;
+            for wanted_ms in [rng.u64(1..200), step, u64::MAX] {
+                let (mut untimed, mut expected) = (None, None);
+                for record in &records {
+                    let first = *untimed.get_or_insert(record.offset());
+                    match record.timestamp_ms() {
+                        Some(ms) if ms >= wanted_ms => {
+                            expected = Some(first);
+                            break;
+                        }
+                        Some(_) => untimed = None,
+                        None => {}
+                    }
+                }
+                let expected = expected.or(untimed).unwrap_or(log.next_offset());
+                assert_eq!(log.first_since(wanted_ms)?, expected, "{wanted_ms}");
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn only_the_first_search_after_a_wrong_time_reads_the_segments_that_it_skips() -> Result<()> {
+    let files = MemoryBackend::new();
+    let log = Log::open_on(files.clone(), segments_of(10))?;
+    log.append(at(u64::MAX))?;
+    for n in 1..200 {
+        log.append(at(n))?;
+    }
+    log.redact(Offset(0))?;
+    log.close()?;
+    let was_read = Arc::new(AtomicBool::new(false));
+    let note = Arc::clone(&was_read);
+    // The binary search does not visit this segment.
+    let hooked = Hooked::new(files, move |_, name, _| {
+        note.fetch_or(name == "150.store", Relaxed);
+    });
+    let log = Log::open_on(hooked, Options::new())?;
+    for is_first in [true, false] {
+        was_read.store(false, Relaxed);
+        assert_eq!(log.first_since(185)?, Offset(185));
+        assert_eq!(was_read.load(Relaxed), is_first);
+    }
     Ok(())
 }

@@ -70,6 +70,14 @@ fn reading_begins_at_a_time(engine: &str) {
         let refused = run(log.verb("tail", &[&"--since", &number]), b"");
         assert_eq!(refused.status.code(), Some(2), "{number}");
     }
+    // A time in 2100 does not mislead the search once its record is gone.
+    let log = NewLog::new(engine);
+    log.append(&["--timestamp-ms", "4102444800000"], b"wrong\n");
+    log.append(&["--timestamp-ms", "1700000000000"], b"old\n");
+    log.append(&[], b"new\n");
+    printed(log.verb("redact", &[&"0"]), b"");
+    let tail = log.verb("tail", &[&"--since", &"1h"]);
+    assert_eq!(printed(tail, b""), b"new\n");
 }
 
 #[test]

@@ -89,7 +89,15 @@ impl Arrivals {
     }
 }
 
-/// Retention's cache of a segment's size and arrival times. It is cleared when the segment is rewritten.
+/// A summary of the timestamps in a sealed segment, with which a search by time can skip it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Timestamps {
+    pub(crate) newest_ms: u64,
+    /// The offset after the last record that has a timestamp, or 0.
+    pub(crate) end: Offset,
+}
+
+/// The cache of a segment's size and times. It is cleared when the segment is rewritten.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RetentionCache {
     pub(crate) store_bytes: Option<u64>,
@@ -97,6 +105,8 @@ pub(crate) struct RetentionCache {
     /// `Some(None)` if the segment has no such time.
     pub(crate) last_ms: Option<Option<u64>>,
     pub(crate) arrivals: Arrivals,
+    /// `None` until a search by time has read the whole segment.
+    pub(crate) timestamps: Option<Timestamps>,
 }
 
 impl RetentionCache {

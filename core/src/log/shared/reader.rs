@@ -5,6 +5,7 @@ mod refresh;
 use std::sync::Arc;
 
 use super::{
+    arrivals::Timestamps,
     commit::GroupCommit,
     directory::Directory,
     retries::Retries,
@@ -19,6 +20,9 @@ use crate::{
 };
 #[cfg(not(target_family = "wasm"))]
 use crate::{sync::Instant, sync::Mutex};
+
+/// How many bytes a search by time reads at once, if it has to check the records one by one.
+const SEARCH_READ_BYTES: usize = 64 << 10;
 
 /// Finds a record's segment and reads from it. It uses the writer and the group commit only after a read has failed, to
 /// rebuild an index or to wait for a truncation, and to refresh a read-only log.
@@ -200,14 +204,14 @@ impl<B: Backend> Reader<B> {
         self.writer.rebuild_index(&mut writer)
     }
 
-    /// Finds the first record with a timestamp of at least `timestamp_ms`, by binary search. Records without a
-    /// timestamp count as having the timestamp of the next record that has one. Returns the next offset if there is no
-    /// such record.
+    /// Finds the first record with a timestamp of at least `timestamp_ms`. Records without a timestamp count as having
+    /// the timestamp of the next record that has one. Returns the next offset if there is no such record.
     pub(crate) fn first_since(&self, timestamp_ms: u64) -> Result<Offset, BoxedError> {
         let mut retries = Retries::default();
         loop {
             let list = self.segments.list_owned();
-            let found = self.first_since_in(&list, timestamp_ms)?;
+            let bound = self.first_reaching(&list, timestamp_ms)?;
+            let found = self.skip_earlier(&list, bound, timestamp_ms)?;
             // A truncation at either end replaces or drops the first entry.
             if self.segments.list().has(&list.entries()[0]) || !retries.wait() {
                 return Ok(found);
@@ -215,7 +219,9 @@ impl<B: Backend> Reader<B> {
         }
     }
 
-    fn first_since_in(
+    /// Finds the offset at which the log's latest timestamp reaches `timestamp_ms`, by binary search. All records below
+    /// it are earlier.
+    fn first_reaching(
         &self,
         list: &SegmentList<B>,
         timestamp_ms: u64,
@@ -250,6 +256,54 @@ impl<B: Backend> Reader<B> {
             }
         }
         Ok(low.max(lowest))
+    }
+
+    /// Skips the records from `first` on whose own timestamps are below `timestamp_ms`. There are such records only if
+    /// the one that raised the latest timestamp was removed. Stops at damage, which may hide any time.
+    fn skip_earlier(
+        &self,
+        list: &SegmentList<B>,
+        mut first: Offset,
+        timestamp_ms: u64,
+    ) -> Result<Offset, BoxedError> {
+        let (mut at, next, mut read_bytes) = (first, list.next_offset(), 0);
+        while let Some(entry) = list.entry_of(at).filter(|_| at < next) {
+            let end = entry.next.unwrap_or(next).min(next);
+            let cached = entry.retention_cache().timestamps;
+            if let Some(known) = cached.filter(|it| it.newest_ms < timestamp_ms) {
+                (first, at) = (first.max(known.end), end);
+                continue;
+            }
+            let is_whole = at == entry.base && entry.next == Some(end);
+            let mut seen = Timestamps::default();
+            while at < end {
+                let frames = match self.in_segment(at, |it| it.read_batch(at, read_bytes)) {
+                    Ok(frames) => frames,
+                    Err(e) if let Error::Gap { next, .. } = *e => {
+                        at = next;
+                        continue;
+                    }
+                    Err(e) if e.is_corrupt() || e.is_out_of_range() => return Ok(first),
+                    Err(e) => return Err(e),
+                };
+                (at, read_bytes) = (at.next(), SEARCH_READ_BYTES);
+                for record in frames.map_while(Result::ok) {
+                    at = record.offset().next();
+                    match record.timestamp_ms() {
+                        Some(ms) if ms >= timestamp_ms => return Ok(first),
+                        Some(ms) => {
+                            first = at.min(end);
+                            (seen.newest_ms, seen.end) = (seen.newest_ms.max(ms), first);
+                        }
+                        None => {}
+                    }
+                }
+            }
+            if is_whole {
+                entry.retention_cache().timestamps = Some(seen);
+            }
+        }
+        Ok(first)
     }
 
     /// Finds the first record in `from..end` that has a timestamp. Returns its offset, and the latest timestamp of all
