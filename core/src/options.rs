@@ -329,8 +329,9 @@ impl Retention {
     /// record is removed by the time it is 1.25 times `age` old, or at the next
     /// [`Log::enforce_retention`](crate::Log::enforce_retention) after that.
     ///
-    /// A log that is opened more than a day after its last append distrusts the clock for an hour, and keeps records
-    /// longer. A short program that runs so rarely should call
+    /// A log that is opened more than a day after its last append distrusts the clock for an hour, so that one start
+    /// with a wrong clock cannot empty it. Meanwhile, `enforce_retention` fails if expired records remain. A short
+    /// program that runs so rarely should call
     /// [`Log::enforce_retention_with`](crate::Log::enforce_retention_with), which trusts the clock.
     ///
     /// A segment without arrival times is removed when a later segment expires. Times more than a day in the future are

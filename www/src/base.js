@@ -470,6 +470,7 @@ export class LogBase {
    * Removes the oldest segments while the log is larger than `bytesMax`, or while they are older than `ageMaxMs`.
    * Call it regularly: it also ends the active segment early, so that a later call can remove it. If `bytesMax` is below
    * the segment size, such a segment with more than a quarter of it stays until newer records fill the limit.
+   * The time is trusted, even after a long pause. Pass `nowMs` if you have a better clock than the device's.
    *
    * @param {Retention} retention
    * @returns {Promise<void>}

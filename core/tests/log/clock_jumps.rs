@@ -25,7 +25,7 @@ fn a_new_log_without_threads_distrusts_a_jump() -> Result<()> {
     )?;
     log.append("young")?;
     DAY.store(130, Relaxed);
-    log.enforce_retention()?;
+    assert!(log.enforce_retention().is_err());
     assert_eq!(log.lowest_offset(), Offset(0));
     Ok(())
 }
@@ -41,7 +41,8 @@ fn a_log_that_ends_in_a_gap_or_without_times_distrusts_a_jump() -> Result<()> {
         log.skip_to(log.next_offset().plus(skipped))?;
         log.close()?;
         let log = Log::open_on(files, kept_for_a_week(|| 130 * DAY_MS))?;
-        log.enforce_retention()?;
+        // A segment that ends in many records without a time does not expire before a later one.
+        assert_eq!(log.enforce_retention().is_err(), untimed == 0);
         assert!(log.clock_ahead().is_some(), "{untimed}, {skipped}");
         assert_eq!(log.read(Offset(first))?.value(), b"young");
     }

@@ -308,7 +308,7 @@ fn a_clock_that_is_a_month_ahead_removes_nothing_at_first() -> Result<()> {
     for _ in 0..2 {
         let log = Log::open_on(files.clone(), options.clone())?;
         append(&log, 25)?;
-        log.enforce_retention()?;
+        assert!(log.enforce_retention().is_err());
         assert_eq!(log.lowest_offset(), Offset(0));
         let told = log.clock_ahead().expect("the clock is ahead");
         assert!(told <= ahead && ahead < told + HOUR, "{told:?}");

@@ -7,7 +7,8 @@ use std::{
 };
 
 use proglog::{
-    Backend, Compacted, Compaction, Gap, LeftAloneReason, Offset, ProducerLast, Report, Retention,
+    AgeClock, Backend, Compacted, Compaction, Gap, LeftAloneReason, Offset, ProducerLast, Report,
+    Retention,
     format::{STORE_SUFFIX, base_in_name},
 };
 use proglog_abi::Work;
@@ -62,10 +63,26 @@ impl Runner {
         self.change(|guest| guest.truncate_before(offset))
     }
 
+    /// Like [`Runner::enforce_guarded`], but fails if distrust of the clock has kept expired records.
     pub(super) fn enforce_retention(&self) -> Result<()> {
         let now_ms = self.or_now(None);
-        let retention = self.call(|guest| guest.retention_at(now_ms))?;
-        self.enforce_retention_with(&retention, now_ms)
+        let guarded = self.call(|guest| guest.retention_at(now_ms))?;
+        self.enforce_retention_with(&guarded, now_ms)?;
+        let mut by_age = Retention::new();
+        by_age.age_max = self.options.retention.age_max;
+        let has_expired =
+            |guest: &mut Guest| Ok(guest.retained_from(&by_age, now_ms)? > guest.lowest_offset()?);
+        if guarded.age_max != by_age.age_max && self.call(has_expired)? {
+            return Err(AgeClock::distrusted().into());
+        }
+        Ok(())
+    }
+
+    /// Enforces the log's retention, for a timer or a close. Does not trust a clock that jumps ahead.
+    pub(super) fn enforce_guarded(&self) -> Result<()> {
+        let now_ms = self.or_now(None);
+        let guarded = self.call(|guest| guest.retention_at(now_ms))?;
+        self.enforce_retention_with(&guarded, now_ms)
     }
 
     pub(super) fn enforce_retention_with(
@@ -135,7 +152,7 @@ impl Runner {
         if self.options.retention != Retention::new() && self.is_retention_due.swap(false, Relaxed)
         {
             // Sync first, so that a failed removal loses no record.
-            let _ = self.sync().and_then(|()| self.enforce_retention());
+            let _ = self.sync().and_then(|()| self.enforce_guarded());
         }
     }
 

@@ -6,11 +6,12 @@ use std::{
 };
 
 use proglog::{Clock, Durability, GapCause, NewRecord, Next, Offset, Options, Retention};
-use proglog_host::{Engine, Mode};
+use proglog_host::{Engine, ErrorKind, Mode};
 use proglog_tests::subject::{MAPPED, SUBJECTS, Subject};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
 
 fn for_each_engine(test: impl Fn(&dyn Subject)) {
     for kind in SUBJECTS.into_iter().chain([MAPPED]) {
@@ -171,6 +172,119 @@ fn records_from_the_future_do_not_stop_retention_by_age() {
                 }
                 assert!(log.lowest_offset().unwrap() > old);
             });
+        });
+    }
+}
+
+#[test]
+fn a_request_fails_if_a_distrusted_clock_keeps_expired_records() {
+    let options = an_hour(|| NOW_MS + 90 * DAY_MS);
+    for_each_engine(|subject| {
+        run(subject, &an_hour(|| NOW_MS), |log| _ = append(log, 10));
+        // Neither the close nor a later run begins to trust the clock.
+        for _ in 0..2 {
+            run(subject, &options, |log| {
+                let error = log.enforce_retention().unwrap_err();
+                assert_eq!(error.kind(), ErrorKind::InvalidArgument);
+                assert!(error.to_string().contains("enforce_retention_with"));
+                append(log, 10);
+                assert_eq!(log.lowest_offset().unwrap(), Offset(0));
+            });
+        }
+        run(subject, &options, |log| {
+            log.enforce_retention_with(&options.retention, None)
+                .unwrap();
+            assert_eq!(log.lowest_offset().unwrap(), Offset(1));
+            log.enforce_retention().unwrap();
+        });
+    });
+}
+
+#[test]
+fn a_request_succeeds_if_a_distrusted_clock_calls_nothing_expired() {
+    let week = Retention::new().age_max(Duration::from_millis(7 * DAY_MS));
+    let options = an_hour(|| NOW_MS + 3 * DAY_MS).retention(week);
+    for_each_engine(|subject| {
+        run(subject, &an_hour(|| NOW_MS), |log| _ = append(log, 10));
+        run(subject, &options, |log| {
+            log.enforce_retention().unwrap();
+            assert!(log.clock_ahead().is_some());
+            assert_eq!(log.lowest_offset().unwrap(), Offset(0));
+        });
+    });
+}
+
+#[test]
+fn one_run_with_a_wrong_clock_neither_empties_the_log_nor_stops_retention() {
+    static CLOCK: AtomicU64 = AtomicU64::new(0);
+    let options = an_hour(|| CLOCK.load(SeqCst));
+    for (wrong_run, wrong_ms) in [(0, 2 * NOW_MS), (2, 2 * NOW_MS), (0, 5000), (2, 5000)] {
+        for_each_engine(|subject| {
+            // One record every half hour.
+            for n in 0..8 {
+                let right_ms = NOW_MS + n * HOUR_MS / 2;
+                CLOCK.store(if n == wrong_run { wrong_ms } else { right_ms }, SeqCst);
+                run(subject, &options, |log| {
+                    append(log, 10);
+                    let enforced = log.enforce_retention();
+                    let lowest = log.lowest_offset().unwrap().0;
+                    // Only a record that seems to be from 1970 may go early.
+                    let is_wrong_gone = wrong_ms < NOW_MS && lowest == wrong_run + 1;
+                    assert!(lowest <= n.saturating_sub(2) || is_wrong_gone);
+                    assert!(
+                        n < 7 || enforced.is_ok() && lowest == 5,
+                        "{wrong_ms}: {lowest}"
+                    );
+                });
+            }
+        });
+    }
+}
+
+#[test]
+fn a_search_by_time_is_right_once_a_wrong_time_is_removed() {
+    static CLOCK: AtomicU64 = AtomicU64::new(0);
+    let options = Options::new()
+        .segment_bytes_max(500)
+        .clock(Clock::custom(|| CLOCK.load(SeqCst)));
+    // The records with a wrong time, and their own timestamp. Without one, the log's clock is wrong.
+    let cases = [
+        (0..1, None),
+        (3..15, None),
+        (10..11, Some(NOW_MS * 1000)),
+        (10..11, Some(u64::MAX)),
+    ];
+    for ((wrong, own_ms), redacts) in cases.into_iter().zip([true, false, false, true]) {
+        let check = |log: &dyn Engine| {
+            for n in [50, 30, 60, 59, 41] {
+                assert_eq!(log.first_since(NOW_MS + n).unwrap(), Offset(n));
+            }
+        };
+        let fill = |log: &dyn Engine, offsets: std::ops::Range<u64>| {
+            for n in offsets {
+                let mut record = NewRecord::new("x");
+                CLOCK.store(NOW_MS + n, SeqCst);
+                match own_ms {
+                    _ if !wrong.contains(&n) => {}
+                    Some(_) => record.timestamp_ms = own_ms,
+                    None => CLOCK.store(2 * NOW_MS + n, SeqCst),
+                }
+                log.append_batch(&[record]).unwrap();
+            }
+        };
+        for_each_engine(|subject| {
+            run(subject, &options, |log| fill(log, 0..40));
+            run(subject, &options, |log| {
+                fill(log, 40..60);
+                // Its timestamp is late enough, so the search does not skip the wrong record.
+                assert_eq!(log.first_since(NOW_MS + 50).unwrap(), Offset(wrong.start));
+                match redacts {
+                    true => _ = log.redact(Offset(wrong.start)).unwrap(),
+                    false => log.truncate_before(Offset(30)).unwrap(),
+                }
+                check(log);
+            });
+            check(&*subject.open(Mode::Read, Options::new()).unwrap());
         });
     }
 }

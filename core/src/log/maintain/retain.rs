@@ -22,6 +22,10 @@ impl<B: Backend> Log<B> {
     ///
     /// # Errors
     ///
+    /// [`Error::InvalidArgument`] if expired segments remain because the clock is not trusted yet, as in a log that was
+    /// opened more than a day after its last append. The size limit is still enforced, and the log stays usable. If the
+    /// clock is right, call [`Log::enforce_retention_with`].
+    ///
     /// [`Error::Io`], which poisons the log if it occurs while segments are removed; [`Error::ReadOnly`],
     /// [`Error::Poisoned`].
     ///
@@ -37,7 +41,7 @@ impl<B: Backend> Log<B> {
     /// ```
     pub fn enforce_retention(&self) -> Result<()> {
         self.shared.finish_queued_async();
-        Ok(self.shared.retainer.enforce()?)
+        Ok(self.shared.retainer.enforce_on_request()?)
     }
 
     /// Removes segments like [`Log::enforce_retention`], but applies `retention` instead of [`Options::retention`].
@@ -46,7 +50,7 @@ impl<B: Backend> Log<B> {
     ///
     /// # Errors
     ///
-    /// Those of [`Log::enforce_retention`].
+    /// [`Error::Io`], [`Error::ReadOnly`] and [`Error::Poisoned`], as for [`Log::enforce_retention`].
     ///
     /// # Example
     ///

@@ -2,7 +2,7 @@
 
 use std::{iter, ops::Range, time::Duration};
 
-use crate::{Offset, Retention};
+use crate::{Error, Offset, Retention};
 
 /// A wall clock is trusted at once if it is at most this far ahead of the expected time.
 pub(super) const AHEAD_MAX_MS: u64 = 24 * 60 * 60 * 1000;
@@ -166,6 +166,17 @@ impl AgeClock {
         let (doubted, believed) = self.doubted.zip(self.believed)?;
         let ahead_ms = doubted.wall_ms.saturating_sub(believed.at(doubted.running));
         Some(Duration::from_millis(ahead_ms))
+    }
+
+    /// Returns the error for a request to enforce retention, if [`AgeClock::guard`] has kept expired records.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn distrusted() -> Error {
+        Error::InvalidArgument(
+            "expired records were kept, because the clock is more than a day ahead of the time that the log expects; \
+             if the clock is right, call enforce_retention_with, which trusts it"
+                .to_owned(),
+        )
     }
 }
 

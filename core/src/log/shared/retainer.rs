@@ -93,6 +93,24 @@ impl<B: Backend> Retainer<B> {
         self.enforce_own(&self.truncator.lock(), &retention, now_ms, usize::MAX)
     }
 
+    /// Like [`Retainer::enforce`], for a caller who must learn if distrust of the clock has kept expired records.
+    pub(crate) fn enforce_on_request(&self) -> Result<(), BoxedError> {
+        let (guarded, now_ms) = self.guarded_retention();
+        let removing = self.truncator.lock();
+        self.enforce_own(&removing, &guarded, now_ms, usize::MAX)?;
+        let by_age = Retention {
+            bytes_max: None,
+            ..self.directory.options().retention
+        };
+        let list = self.segments.list_owned();
+        if guarded.age_max != by_age.age_max
+            && self.retained_from(&list, &by_age, now_ms, 1)? > list.lowest()
+        {
+            return Err(AgeClock::distrusted().into());
+        }
+        Ok(())
+    }
+
     /// Like [`Retainer::enforce`], for an append in a log without threads: removes only a few segments, and does not
     /// wait for another removal.
     pub(crate) fn enforce_briefly(&self) -> Result<(), BoxedError> {

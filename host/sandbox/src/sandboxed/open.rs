@@ -163,7 +163,7 @@ fn start_retainer(shared: Arc<Shared>, age_max: Duration) -> Timer {
         let _ = shared.inspect(|log| {
             log.runner
                 .check_open()
-                .and_then(|()| log.runner.enforce_retention())
+                .and_then(|()| log.runner.enforce_guarded())
         });
     };
     let timer = Timer::new("proglog-retain", retention_interval(age_max), enforce).repeating();

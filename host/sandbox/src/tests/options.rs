@@ -103,7 +103,7 @@ fn retention_distrusts_a_clock_that_jumps() {
     log.skip_to_because(Offset(100), GapCause::Skipped).unwrap();
     DAY.set(200);
     let check = |log: WasmLog| {
-        log.enforce_retention().unwrap();
+        log.enforce_retention().unwrap_err();
         assert!(log.read(Offset(0)).is_ok() && log.clock_ahead().is_some());
     };
     check(log);
