@@ -340,8 +340,14 @@ impl Engine for RemoteLog {
         Err(needs_directory())
     }
 
-    fn enforce_retention_with(&self, _: &Retention, _: Option<u64>) -> Result<()> {
-        Err(needs_directory())
+    /// Supports only an age limit, which the server measures by its own clock.
+    fn enforce_retention_with(&self, retention: &Retention, now_ms: Option<u64>) -> Result<()> {
+        match (retention.age_max, retention.bytes_max, now_ms) {
+            (Some(age), None, None) => {
+                self.truncate(&format!("?retain_seconds={}", seconds_at_least(age)))
+            }
+            _ => Err(needs_directory()),
+        }
     }
 
     fn retained_from(&self, retention: &Retention, _: Option<u64>) -> Result<Offset> {

@@ -55,6 +55,7 @@ pub(crate) use self::{
     followers::Follower,
     list::{Listed, Selection, readable},
     ownership::Ownership,
+    policy::retention::remove_expired,
     settings::for_full_batches,
     standalone::{Standalone, removal::kept::KeptStream},
     stream::Stream,

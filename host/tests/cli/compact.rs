@@ -23,6 +23,7 @@ on_both_engines!(
     damaged_segments_are_left_alone,
     only_a_log_that_is_there_is_compacted,
     old_segments_are_truncated_as_the_library_does,
+    a_truncation_by_age_ends_an_old_active_segment,
     a_server_keeps_what_it_is_told_to,
     a_server_whose_clock_is_far_ahead_waits_and_says_so,
 );
@@ -239,6 +240,26 @@ fn old_segments_are_truncated_as_the_library_does(engine: &str) {
     write(&log.dir);
     let both = log.verb("truncate", &[&"--bytes-max", &"1", &"--older-than", &"1s"]);
     assert_eq!(failed(both, b"").0, 2);
+}
+
+fn a_truncation_by_age_ends_an_old_active_segment(engine: &str) {
+    let (log, now_ms) = (NewLog::new(engine), Clock::SYSTEM.now_ms().unwrap());
+    let written = Log::open(&log.dir, Options::new()).unwrap();
+    for hours_ago in [10, 2] {
+        let record = NewRecord::new("old").appended_ms(now_ms - hours_ago * 3_600_000);
+        written.append(record).unwrap();
+    }
+    written.close().unwrap();
+    let segments_after = |args: &[&dyn AsRef<std::ffi::OsStr>]| {
+        printed(log.verb("truncate", args), b"");
+        log.info()["segments"].as_array().unwrap().len()
+    };
+    assert_eq!(segments_after(&[&"--older-than", &"7d"]), 1);
+    assert_eq!(segments_after(&[&"--older-than", &"5h", &"--dry-run"]), 1);
+    assert_eq!(segments_after(&[&"--older-than", &"5h"]), 2);
+    log.append(&[], b"new\n");
+    assert_eq!(segments_after(&[&"--older-than", &"1h"]), 1);
+    assert_eq!(log.info()["lowest_offset"], 2);
 }
 
 fn a_server_keeps_what_it_is_told_to(engine: &str) {

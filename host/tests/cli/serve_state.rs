@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use proglog::{Next, Offset, Options};
-use proglog_harness::Running;
+use proglog::{Clock, Next, Offset, Options};
+use proglog_harness::{Running, wait_until};
 use proglog_host::{Engine, ErrorKind, Mode, RemoteAccess, RemoteLog};
 use rustix::process::Signal;
 
@@ -19,6 +19,7 @@ on_both_engines!(
     the_copy_of_a_fork_has_none_of_its_sources_state,
     a_copy_knows_the_requests_whose_records_were_removed,
     an_imported_old_record_does_not_age_the_fresh_ones_before_it,
+    regular_truncations_by_age_remove_the_records_of_a_log_in_use,
 );
 
 fn a_cut_rewinds_a_producer_only_by_the_requests_that_it_removes(engine: &str) {
@@ -121,6 +122,43 @@ fn an_imported_old_record_does_not_age_the_fresh_ones_before_it(engine: &str) {
         0
     );
     assert_eq!(site.read("a"), "[0,1,2]");
+}
+
+fn regular_truncations_by_age_remove_the_records_of_a_log_in_use(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    let now_ms = Clock::SYSTEM.now_ms().unwrap();
+    for name in ["served", "stopped"] {
+        site.create(name, &[], "");
+        for hours_ago in [10, 2] {
+            let ms = now_ms - hours_ago * 3_600_000;
+            let record = format!(r#"{{"value":"MA==","timestamp_ms":{ms},"appended_ms":{ms}}}"#);
+            site.ok(&format!("POST /v1/records/{name}?copied=true"), &record);
+        }
+    }
+    let truncate = |site: &Site, log: &dyn AsRef<std::ffi::OsStr>, age: &str| {
+        assert_eq!(site.run("truncate", &[log, &"--older-than", &age]).0, 0);
+    };
+    truncate(&site, &site.url("served"), "5h");
+    site.stop();
+    truncate(&site, &site.file("stopped", ""), "5h");
+    site.start();
+    for name in ["served", "stopped"] {
+        assert_eq!(site.read(name), "[0,0]");
+        site.produce(name, "p", 0, "1");
+        truncate(&site, &site.url(name), "1h");
+        assert_eq!(site.read(name), "[1]");
+    }
+    site.kill_and_start();
+    assert_eq!(site.read("served"), "[1]");
+    // A stream keeps its producers when all their records are gone.
+    wait_until("the record has expired", || {
+        let left = site.ok("DELETE /v1/records/served?retain_seconds=0", "");
+        left["lowest_offset"] == 3
+    });
+    site.kill_and_start();
+    assert_eq!(site.produce("served", "p", 0, "1"), 204);
+    let both = "DELETE /v1/records/served?retain_seconds=0&before=0";
+    assert_eq!(site.send(both, &[], "").status(), 400);
 }
 
 fn removals_in_a_streams_directory_keep_its_state_and_its_readers_true(engine: &str) {

@@ -6,7 +6,7 @@ use axum::{
     http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use proglog::{AppendOptions, Compaction, GapCause, Offset};
+use proglog::{AppendOptions, Compaction, GapCause, Offset, Retention};
 use proglog_engine::wire::{check_json, without_bom};
 use serde::Serialize;
 
@@ -27,7 +27,7 @@ use crate::{
     metadata::state::is_reserved,
     posted::PostedRecord,
     storage::home::until_won,
-    streams::{CopiedState, adopt_effects, removed_effects},
+    streams::{CopiedState, adopt_effects, remove_expired, removed_effects},
 };
 
 /// The offset at which the next read begins.
@@ -268,25 +268,31 @@ pub(super) async fn remove(mut call: Call) -> Outcome<Response> {
     }
     let parse = |call: &Call| {
         let mut query = call.query()?;
+        let age_max = query.number("retain_seconds")?.map(Duration::from_secs);
         let mut offset = |name| query.offset(name);
-        let offsets = (offset("before")?, offset("after")?, offset("offset")?);
-        let keeps_state = offsets.2.is_some() && query.flag("keep_state")?;
-        query.end().map(|()| (offsets, keeps_state))
+        let removal = (
+            offset("before")?,
+            offset("after")?,
+            offset("offset")?,
+            age_max,
+        );
+        let keeps_state = removal.2.is_some() && query.flag("keep_state")?;
+        query.end().map(|()| (removal, keeps_state))
     };
     let (streams, caller) = (call.server.streams()?.clone(), call.caller.clone());
     let asked = (call.log(), parse(&call));
-    let ((log, stream), (offsets, keeps_state)) = match asked {
+    let ((log, stream), (removal, keeps_state)) = match asked {
         (
             Err(error @ (NoSuchStream | Deleted | Leaving(_))),
-            Ok(((None, None, Some(offset)), keeps_state)),
+            Ok(((None, None, Some(offset), None), keeps_state)),
         ) => {
             let kept = call.with_claim(Streams::last_kept).await?.ok_or(error)?;
             return json(&streams.redact(kept, offset, keeps_state, caller).await?);
         }
-        (found, offsets) => (found?, offsets?),
+        (found, removal) => (found?, removal?),
     };
-    let redacted = match (offsets, stream) {
-        ((None, None, Some(offset)), Some(stream)) => {
+    let redacted = match (removal, stream) {
+        ((None, None, Some(offset), None), Some(stream)) => {
             call.check_end().await?;
             Some(streams.redact(stream, offset, keeps_state, caller).await?)
         }
@@ -294,27 +300,33 @@ pub(super) async fn remove(mut call: Call) -> Outcome<Response> {
     };
     let ends = call.expected_ends()?;
     let remove = move |log: &ServedLog| {
-        let copies = match offsets {
+        let copies = match removal {
             _ if redacted.is_some() => redacted,
-            (Some(offset), None, None) => {
+            (Some(offset), None, None, None) => {
                 streams.with_space(|| {
                     let remove = |engine: &dyn Engine| engine.truncate_before(offset);
                     mutate_at(log, ends.as_deref(), Change::RemoveBefore(offset), remove)
                 })?;
                 None
             }
-            (None, Some(offset), None) => {
+            (None, Some(offset), None, None) => {
                 let cut = |engine: &dyn Engine| engine.truncate_after(offset);
                 mutate_at(log, ends.as_deref(), Change::CutAfter(offset), cut)?;
                 None
             }
-            (None, None, Some(offset)) => {
+            (None, None, Some(offset), None) => {
                 let redact = |engine: &dyn Engine| engine.redact_and_list(offset);
                 until_won(|| log.mutate(Change::Redact(offset), redact))?
             }
+            (None, None, None, Some(age_max)) => {
+                streams.with_space(|| {
+                    remove_older(log, ends.as_deref(), age_max, streams.wall_ms())
+                })?;
+                None
+            }
             _ => {
                 return Err(ServerError::invalid(
-                    "give exactly one of before=OFFSET, after=OFFSET, or offset=OFFSET for one record",
+                    "give exactly one of before=OFFSET, after=OFFSET, retain_seconds=N, or offset=OFFSET for one record",
                 ));
             }
         };
@@ -327,6 +339,21 @@ pub(super) async fn remove(mut call: Call) -> Outcome<Response> {
         })
     };
     json(&log.call_alone(remove).await?)
+}
+
+/// Removes the segments that are older than `age_max`.
+fn remove_older(
+    log: &ServedLog,
+    ends: Option<&[Cursor]>,
+    age_max: Duration,
+    now_ms: u64,
+) -> Outcome<Option<()>> {
+    let retention = Retention::new().age_max(age_max);
+    let before = log.inspect_anyway(|engine, bounds| {
+        Ok(engine.retained_from(&retention, None)?.min(bounds.next))
+    })?;
+    let remove = |engine: &dyn Engine| remove_expired(engine, before, age_max, now_ms);
+    mutate_at(log, ends, Change::RemoveBefore(before), remove)
 }
 
 /// Unless the body says otherwise, tombstones stay for at least the stream's `tombstone_seconds`.

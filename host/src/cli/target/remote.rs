@@ -2,7 +2,7 @@
 
 use std::{env, ops::Range, path::Path};
 
-use proglog::{Compacted, Compaction, Durability, Offset, Options};
+use proglog::{Compacted, Compaction, Durability, Offset, Options, Retention};
 use proglog_engine::remote::{RemoteStream, StreamList, check_import};
 use proglog_follow::Destination;
 use proglog_host::{Copies, Engine, Mode, RemoteAccess, RemoteLog, metadata::Truncation};
@@ -92,7 +92,13 @@ impl Target for Remote {
     }
 
     fn truncate(&self, truncation: Truncation) -> Result<()> {
-        Ok(truncation.apply(&self.log()?)?)
+        let log = self.log()?;
+        Ok(match truncation {
+            Truncation::Expired { age_max, .. } => {
+                log.enforce_retention_with(&Retention::new().age_max(age_max), None)
+            }
+            _ => truncation.apply(&log),
+        }?)
     }
 
     fn compact(&self, compaction: &Compaction) -> Result<Compacted> {

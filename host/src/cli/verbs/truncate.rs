@@ -74,8 +74,11 @@ struct Limit {
     bytes_max: Option<u64>,
     /// Remove segments whose records are all older than this, such as `36h` or `7d`
     ///
-    /// Age counts from the time of the append, by this machine's clock. The records' own timestamps do not matter. A
-    /// segment without append times is removed when a later segment is old enough to remove.
+    /// Age counts from the time of the append, by this machine's clock, or for a URL by the server's. The records' own
+    /// timestamps do not matter. A segment without append times is removed when a later segment is old enough to remove.
+    ///
+    /// Run this regularly. It also ends the active segment once that has reached a quarter of the age, so that a later
+    /// run can remove it.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     older_than: Option<Duration>,
 }
@@ -99,7 +102,7 @@ impl Truncate {
             let after = bounds(&*target.open_without_waiting()?)?;
             // Exclude any records that other writers have appended in the meantime.
             after.start..after.end.min(match truncation {
-                Truncation::Before(_) => before.end.max(after.start),
+                Truncation::Before(_) | Truncation::Expired { .. } => before.end.max(after.start),
                 Truncation::After(offset) => offset.next().min(before.end),
             })
         };
@@ -212,7 +215,13 @@ impl Limit {
         if self.bytes_max.is_some() && leaves_only_close_marker(log, first)? {
             first = log.locate(Offset(first.0 - 1))?.segment;
         }
-        Ok(Truncation::Before(first))
+        Ok(match self.older_than {
+            Some(age_max) => Truncation::Expired {
+                before: first,
+                age_max,
+            },
+            None => Truncation::Before(first),
+        })
     }
 }
 
@@ -237,10 +246,12 @@ fn predict(
     let (lowest, next) = (held.start, held.end);
     let has_blocks = target.capabilities().has_blocks;
     match truncation {
-        Truncation::Before(offset) if has_blocks && held.contains(&offset) => {
+        Truncation::Before(offset) | Truncation::Expired { before: offset, .. }
+            if has_blocks && held.contains(&offset) =>
+        {
             Ok(log.locate(offset)?.segment..next)
         }
-        Truncation::Before(offset) => {
+        Truncation::Before(offset) | Truncation::Expired { before: offset, .. } => {
             if offset > next {
                 // Read the out-of-range offset to get the log's error message.
                 log.read(offset)?;

@@ -3,6 +3,8 @@
 //! An engine removes whole segments until its log is within the size limit. That can be far too much, so a server spares the
 //! newest message, and an *oversized* segment: one that is larger than the limit's own segments.
 
+use std::time::Duration;
+
 use proglog::{Offset, Retention, SegmentSummary};
 use serde::Serialize;
 
@@ -168,6 +170,25 @@ pub(in crate::streams) fn retain(
     policy.prepare(engine, Change::RemoveBefore(first?))?;
     // This also starts a new segment if the active one is old, so that a busy log's records can expire.
     Ok(engine.enforce_retention_with(&retention, Some(now_ms))?)
+}
+
+/// Removes the segments below `before`, which are older than `age_max`. Then begins a new segment if the active one is
+/// old, because the records of a log that is in use could otherwise stay until that segment is full.
+pub(crate) fn remove_expired(
+    engine: &dyn Engine,
+    before: Offset,
+    age_max: Duration,
+    now_ms: u64,
+) -> Result<()> {
+    engine.truncate_before(before)?;
+    let (retention, now_ms) = (Retention::new().age_max(age_max), Some(now_ms));
+    // Leave records that have expired meanwhile to the next call: the caller has not saved their effects.
+    if engine.joined().is_none()
+        && engine.retained_from(&retention, now_ms)? <= engine.lowest_offset()?
+    {
+        engine.enforce_retention_with(&retention, now_ms)?;
+    }
+    Ok(())
 }
 
 fn remove_before(

@@ -270,7 +270,9 @@ impl DirectStreams {
     /// Removes records from the beginning or the end of a log.
     pub fn truncate(&self, name: Option<&str>, truncation: Truncation) -> Result<()> {
         let change = match truncation {
-            Truncation::Before(offset) => Change::RemoveBefore(offset),
+            Truncation::Before(before) | Truncation::Expired { before, .. } => {
+                Change::RemoveBefore(before)
+            }
             Truncation::After(offset) => Change::CutAfter(offset),
         };
         plain(self.mutate(name, change, |it| truncation.apply(it)))

@@ -1,6 +1,6 @@
 //! Changes a log while no server is using it, and keeps the server's metadata consistent.
 
-use std::{ops::Range, path::Path};
+use std::{ops::Range, path::Path, time::Duration};
 
 use percent_encoding::percent_decode_str;
 use proglog::{Clock, Offset, Options, ProducerLast};
@@ -20,6 +20,7 @@ use crate::{
     streams::{
         CopiedState,
         clock::{self, ServerClock},
+        remove_expired,
     },
     tools::verify::{has_file, home_at},
 };
@@ -45,6 +46,14 @@ pub enum Truncation {
     Before(Offset),
     /// Removes the records above this offset.
     After(Offset),
+    /// Removes the segments that are older than `age_max`. Also ends an old active segment, as retention does, so that
+    /// a later truncation can remove it.
+    Expired {
+        /// The offset below which those segments lie: the result of [`Engine::retained_from`].
+        before: Offset,
+        /// The age limit.
+        age_max: Duration,
+    },
 }
 
 impl Truncation {
@@ -53,6 +62,9 @@ impl Truncation {
         match self {
             Self::Before(offset) => log.truncate_before(offset),
             Self::After(offset) => log.truncate_after(offset),
+            Self::Expired { before, age_max } => {
+                remove_expired(log, before, age_max, Clock::SYSTEM.now_ms().unwrap_or(0))
+            }
         }
     }
 
@@ -60,9 +72,13 @@ impl Truncation {
     pub fn apply_in(self, home: &Home, log: &dyn Engine) -> Result<()> {
         let apply = || self.apply(log);
         match (home.backend.path(), self) {
-            (Some(path), Self::Before(it)) => remove_records(path, log, Removal::Before(it), apply),
+            (Some(path), Self::Before(it) | Self::Expired { before: it, .. }) => {
+                remove_records(path, log, Removal::Before(it), apply)
+            }
             (Some(path), Self::After(it)) => remove_records(path, log, Removal::After(it), apply),
-            (None, Self::Before(it)) => keep_senders(home, log, it).and_then(|()| apply()),
+            (None, Self::Before(it) | Self::Expired { before: it, .. }) => {
+                keep_senders(home, log, it).and_then(|()| apply())
+            }
             (None, Self::After(_)) => apply(),
         }
     }
