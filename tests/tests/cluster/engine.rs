@@ -48,8 +48,8 @@ fn compare_random_calls(stores: &[&dyn Store]) {
             let next = native.next_offset().unwrap();
             let offset = Offset(rng.u64((seed << 40).saturating_sub(1)..next.0 + 2));
             let (choice, time_ms) = (rng.u8(..choices), rng.u64(1..step + 2));
-            // Keep these timestamps in order if the test redacts. Otherwise the engines would differ: only on local
-            // files does a search by time still see a redacted record's out-of-order timestamp.
+            // Keep these timestamps in order if the test redacts. Otherwise the frames could differ: when PostgreSQL
+            // truncates a block, it forgets a latest timestamp that came from a redacted record.
             let time_ms = if redacts && choice < 10 {
                 step + 1
             } else {
