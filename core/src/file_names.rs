@@ -116,7 +116,21 @@ pub(crate) fn is_garbage(name: &str) -> bool {
     base_in_name(name, ".prepared").is_some() || base_in_name(name, ".proglog.deleted").is_some()
 }
 
-/// Returns the name of the `n`th copy of a segment's store that a repair kept.
+/// Follows the name of a store in the names of files with bytes that were set aside.
+const DAMAGED_INFIX: &str = ".damaged-";
+
+/// Returns the name of the `n`th file in which a repair keeps bytes of a segment's store.
 pub(crate) fn damaged_name(base: Offset, n: u64) -> String {
-    format!("{}.damaged-{n}", store_name(base))
+    format!("{}{DAMAGED_INFIX}{n}", store_name(base))
+}
+
+/// The inverse of `damaged_name`: returns the segment's base, or `None` for any other name.
+pub(crate) fn damaged_base(name: &str) -> Option<Offset> {
+    let store = name.trim_end_matches(|it: char| it.is_ascii_digit());
+    store_base(store.strip_suffix(DAMAGED_INFIX)?).filter(|_| store.len() < name.len())
+}
+
+/// Returns whether `name` is that of a file with frames that a repair, or the replay of a server's journal, set aside.
+pub(crate) fn is_set_aside(name: &str) -> bool {
+    damaged_base(name).is_some() || name.ends_with(".store.damaged-journal")
 }

@@ -21,6 +21,7 @@ mod drafts;
 mod examine;
 mod extend_index;
 mod files;
+mod kept;
 mod log_end;
 mod open;
 mod recovery;
@@ -38,9 +39,10 @@ pub(crate) use self::{
         remove_files, remove_index, remove_store, require_unheld, settle_replacement,
         sync_directory,
     },
+    kept::{keep_ranges, may_be_set_aside, remove_kept},
     open::{Opened, Place},
     recovery::GAP_ENTRIES_MAX,
-    rewrite::{RecordFilter, Removed, Rewritten, create_gap_segment, set_aside},
+    rewrite::{RecordFilter, Removed, Rewritten, create_gap_segment},
     segment_files::SegmentFiles,
 };
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]

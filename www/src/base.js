@@ -412,7 +412,8 @@ export class LogBase {
    *
    * @template {boolean | void} [Result=boolean] `void` where the caller's own function returns nothing
    * @param {bigint | number} offset
-   * @returns {Promise<Result>} true if a copy may be left: in a hard-linked snapshot, or in the summary of a server's stream
+   * @returns {Promise<Result>} true if a copy may be left: in a hard-linked snapshot, in a file `*.damaged-*` of the log's
+   *   directory, or in the summary of a server's stream
    */
   async redact(offset) {
     offset = checkOffset(offset);
@@ -529,7 +530,7 @@ export class LogBase {
   }
 
   /**
-   * Returns the log's directory as a tar archive. `proglog serve` can open the unpacked directory.
+   * Returns the log's segments as a tar archive, without other files of its directory. `proglog serve` can open the unpacked directory.
    *
    * @returns {Promise<Blob>}
    */

@@ -42,6 +42,8 @@ const UNCHECKED = 4;
 const OFFSET_MAX = 2n ** 64n - 1n;
 /** How many bytes of a file are exported or imported at a time. */
 const EXPORTED_BYTES = 4 << 20;
+/** The files of an export: segments, and the marks for which an import must refuse them; see core/FORMAT.md. */
+const EXPORTED = /^((0|[1-9]\d*)\.(store|index)|proglog\.(format|unfinished))$/;
 /** Limit for a batch that is sent to a server, because it has to fit into memory. */
 const SHIPPED_BYTES_MAX = 1 << 30;
 
@@ -277,7 +279,7 @@ export class OpenLog {
     return directory.readFile(name, position, bytes);
   }
 
-  /** Returns the log's files as a tar archive. */
+  /** Returns the log's segments as a tar archive. */
   async export() {
     await this.sync();
     const last = this.segments().at(-1);
@@ -285,7 +287,7 @@ export class OpenLog {
     const active = lastStore(directory.names());
     /** @type {BlobPart[]} */
     const parts = [];
-    for (const name of directory.names()) {
+    for (const name of directory.names().filter((it) => EXPORTED.test(it))) {
       // Leave out the active store's preallocated zeros, as closing the log does.
       const bytes = last && name === active ? last.storeBytes : directory.fileBytes(name);
       parts.push(tar.header(name, bytes));
@@ -503,6 +505,8 @@ async function importTar(files, name, archive) {
   }
   // `filesOf` validates the whole archive before anything is written.
   for (const [name, contents] of await tar.filesOf(archive)) {
+    // Leave out what a repair has kept. It may hold redacted records, and in a browser nobody could delete it.
+    if (/^\d+\.store\.damaged-\d+$/.test(name)) continue;
     let at = 0;
     do {
       const part = new Uint8Array(await contents.slice(at, at + EXPORTED_BYTES).arrayBuffer());

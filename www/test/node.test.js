@@ -102,7 +102,7 @@ test("a directory is the native one's, byte for byte, and goes both ways", async
   await (await Log.import(join(scratch.path, "beside"), await beside.export())).close();
   await beside.close();
   if (!IS_WINDOWS) fs.unlinkSync(unlike);
-  assert.deepEqual(readDirectory(join(scratch.path, "beside")), readDirectory(directory));
+  assert.deepEqual(readDirectory(join(scratch.path, "beside")), readDirectory(join(scratch.path, "copy")));
   await Log.delete(directory);
   assert.deepEqual(readdirSync(directory), ["notes.txt"]);
   await Log.delete(join(scratch.path, "copy"));
@@ -141,6 +141,26 @@ parentPort.postMessage(\`\${await log.append("from a thread")}\`);`;
   await assert.rejects(Log.open(directory), locked);
   worker.postMessage("close");
   await once(worker, "message");
+});
+
+test("a store that a repair has kept is reported by a redaction, and is neither exported nor imported", async () => {
+  const directory = join(scratch.path, "kept");
+  const log = await Log.open(directory);
+  await log.appendBatch(["ann", "SECRET"]);
+  const store = readFileSync(join(directory, "0.store"));
+  await log.append("later");
+  await log.close();
+  writeFileSync(join(directory, "0.store.damaged-1"), store);
+  const again = await Log.open(directory);
+  assert.deepEqual([await again.redact(2n), await again.redact(1n)], [false, true]);
+  assert.doesNotMatch(await (await again.export()).text(), /SECRET/);
+  await again.truncateBefore(3n);
+  await again.close();
+  assert.equal(fs.existsSync(join(directory, "0.store.damaged-1")), false);
+
+  const parts = ["0.store", "0.store.damaged-1"].flatMap((name) => [tar.header(name, store.length), store, tar.padding(store.length)]);
+  await (await Log.import(`${directory}-copy`, new Blob([...parts, tar.end()]))).close();
+  assert.equal(fs.existsSync(join(`${directory}-copy`, "0.store.damaged-1")), false);
 });
 
 test("an archive of an unfinished copy is refused", async () => {

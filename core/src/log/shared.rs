@@ -131,7 +131,7 @@ impl<B: Backend> Shared<B> {
         let writer = Arc::new(Writer::new(opened.active, &segments));
         let commit = Arc::new(GroupCommit::new(opened.durable, &writer));
         let reader = Arc::new(Reader::new(&commit));
-        let truncator = Arc::new(Truncator::new(&commit, &outbox));
+        let truncator = Arc::new(Truncator::new(&commit, &outbox, opened.has_kept_files));
         let producers = Arc::new(Producers::new(&reader, &writer));
         let retainer = Arc::new(Retainer::new(&truncator, &reader, reduced.is_some()));
         let scheduler = Arc::new(Scheduler::new(&retainer, &commit));

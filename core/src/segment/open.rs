@@ -474,7 +474,8 @@ impl<B: Backend> Segment<B> {
             // Fail at a bad sector. The disk may read it later, and a record without a checksum would pass as valid with
             // other bytes in its place.
             let read_all = |file: &B::File, buffer: &mut [u8], at| file.read_at(buffer, at);
-            match copy_store(backend, base, &store_name(base), read_all) {
+            let whole = 0..u64::MAX;
+            match copy_store(backend, base, &store_name(base), &[whole], read_all) {
                 Ok(()) => {
                     drop(store);
                     return Self::open_store_again(backend, base, options);

@@ -1,6 +1,6 @@
 //! Rewrites a sealed segment without some of its records.
 
-use std::{io, mem};
+use std::{io, mem, ops::Range};
 
 use bytes::Bytes;
 
@@ -20,7 +20,7 @@ use crate::{
     memory,
     report::Damage,
     steps::{Step, pause},
-    storage::{Access, Backend, BackendFile, unreadable::read_around},
+    storage::{Access, Backend, BackendFile},
 };
 
 /// How many bytes are read or written at a time.
@@ -143,24 +143,14 @@ fn copies(base: Offset) -> (String, String) {
     )
 }
 
-/// Copies a segment's store to the file `name`, durably. Even after a crash, the copy is either complete or missing.
-/// Bytes that the disk cannot read are replaced by `0xff`.
-pub(crate) fn set_aside<B: Backend>(
-    backend: &B,
-    base: Offset,
-    name: &str,
-) -> Result<(), BoxedError> {
-    copy_store(backend, base, name, |file, buffer, at| {
-        read_around(file, buffer, at, |_| ())
-    })
-}
-
-/// Does the same as [`set_aside`], but reads the store with `read`. An error that concerns only the temporary copy is
-/// marked as unchanged.
+/// Durably copies ascending `ranges` of a segment's store to the same positions of the file `name`, and reads the store
+/// with `read`. Even after a crash, the copy is either complete or missing. An error that concerns only the temporary
+/// copy is marked as unchanged.
 pub(super) fn copy_store<B: Backend>(
     backend: &B,
     base: Offset,
     name: &str,
+    ranges: &[Range<u64>],
     read: impl Fn(&B::File, &mut [u8], u64) -> io::Result<usize>,
 ) -> Result<(), BoxedError> {
     let store = store_name(base);
@@ -174,10 +164,16 @@ pub(super) fn copy_store<B: Backend>(
     let mut chunk = memory::zeroed(CHUNK_BYTES.min(length))?;
     let mut out = SequentialWriter::new(backend, &copy).map_err(BoxedError::unchanged)?;
     let mut write = || {
-        loop {
-            match read(&file, &mut chunk, out.end()).map_err(|e| Error::io("read", &store, e))? {
-                0 => break,
-                read => out.put(&chunk[..read])?,
+        for range in ranges {
+            out.skip_to(range.start.max(out.end()))?;
+            while out.end() < range.end {
+                let room = usize::try_from(range.end - out.end()).unwrap_or(usize::MAX);
+                let bytes = room.min(chunk.len());
+                let read = read(&file, &mut chunk[..bytes], out.end());
+                match read.map_err(|e| Error::io("read", &store, e))? {
+                    0 => break,
+                    read => out.put(&chunk[..read])?,
+                }
             }
         }
         out.finish()

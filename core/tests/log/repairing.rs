@@ -129,9 +129,16 @@ fn each_flipped_bit_loses_its_own_record_and_no_other() -> Result<()> {
                 lost_gaps += u64::from(matches!(was, Held::Gap(_)));
             }
             assert_eq!(held(backend.clone()), expected, "{what}");
+            // Only the damaged frame is kept, at its position.
+            let end = places
+                .iter()
+                .filter(|place| place.1 == base && place.2 > at);
+            let end = end.map(|place| place.2 as usize).min();
+            let mut kept = files_now[name][..end.unwrap_or(bytes.len())].to_vec();
+            kept[..start as usize].fill(0);
             assert_eq!(
-                backend.get(&format!("{base}.store.damaged-1")).as_ref(),
-                files_now.get(name),
+                backend.get(&format!("{name}.damaged-1")),
+                Some(kept),
                 "{what}"
             );
             for (other, bytes) in sound.iter().filter(|(other, _)| *other != name) {
@@ -182,6 +189,9 @@ fn a_crash_at_any_step_leaves_what_can_be_repaired_and_keeps_all_bytes() -> Resu
             "{repair:?}"
         );
         assert!(!repair.made.is_empty(), "{repair:?}");
+        let mut kept = files(&whole);
+        kept.retain(|name, _| name.contains(".damaged-"));
+        assert!(kept.len() >= 2, "{repair:?}");
         let expected = held(whole);
         for step in 0.. {
             for fault in [Fault::Error, Fault::Half, Fault::Full] {
@@ -191,9 +201,9 @@ fn a_crash_at_any_step_leaves_what_can_be_repaired_and_keeps_all_bytes() -> Resu
                 let done = Log::repair_on(disk.clone(), options());
                 disk.heal();
                 let what = format!("step {step}, {fault:?}: {done:?}");
-                check_crashed(&disk.killed(), &damaged, &expected, &what);
+                check_crashed(&disk.killed(), &kept, &expected, &what);
                 for cut in disk.power_cuts(40, step) {
-                    check_crashed(&cut, &damaged, &expected, &what);
+                    check_crashed(&cut, &kept, &expected, &what);
                     states += 1;
                 }
             }
@@ -210,16 +220,19 @@ fn a_crash_at_any_step_leaves_what_can_be_repaired_and_keeps_all_bytes() -> Resu
     Ok(())
 }
 
-fn check_crashed(disk: &FaultBackend, damaged: &Files, expected: &BTreeMap<u64, Held>, what: &str) {
+/// `kept` has the files with the removed bytes after a repair without a crash.
+fn check_crashed(disk: &FaultBackend, kept: &Files, expected: &BTreeMap<u64, Held>, what: &str) {
     let again: Result<Repair> = Log::repair_on(disk.clone(), options());
     let again = again.unwrap_or_else(|error| panic!("{error}; {what}"));
     assert_eq!(&held(disk.clone()), expected, "{again:?}; {what}");
     let now = files(disk);
-    for (name, bytes) in damaged.iter().filter(|(name, _)| name.ends_with(".store")) {
-        let kept = now.iter().any(|(other, kept)| {
-            (other == name || other.starts_with(&format!("{name}.damaged-"))) && kept == bytes
-        });
-        assert!(kept, "the damaged {name} was not kept; {again:?}; {what}");
+    for (name, bytes) in kept {
+        let stem = name.trim_end_matches(|it: char| it.is_ascii_digit());
+        let is_kept = (now.iter()).any(|(other, now)| other.starts_with(stem) && now == bytes);
+        assert!(
+            is_kept,
+            "the bytes of {name} were not kept; {again:?}; {what}"
+        );
     }
     assert!(
         Log::repair_on(disk.clone(), options()).unwrap().is_empty(),
@@ -361,6 +374,113 @@ fn a_first_entry_that_leads_to_zeros_costs_no_intact_record() -> Result<()> {
         assert_eq!(repair.offsets_lost(), 1, "{bit}: {repair:?}");
         let log = Log::open_on(backend, options())?;
         assert_eq!(log.read(Offset(2))?.value(), b"two");
+    }
+    Ok(())
+}
+
+/// Returns a log of three segments. Its first record was damaged, and is lost after a repair. Also returns the first
+/// store from before the repair, which is what releases up to 0.7.0 kept.
+fn repaired(second: NewRecord<'_>) -> Result<(MemoryBackend, Vec<u8>)> {
+    let backend = MemoryBackend::new();
+    let log = Log::open_on(backend.clone(), Options::new().clock(Clock::NONE))?;
+    log.append("damaged")?;
+    log.append(second)?;
+    log.close()?;
+    let log = Log::open_on(backend.clone(), options())?;
+    log.append(&[2; 150])?;
+    log.append(&[3; 150])?;
+    log.close()?;
+    let mut store = backend.get("0.store").unwrap();
+    store[12] ^= 1;
+    backend.insert("0.store", store.clone());
+    assert_eq!(
+        Log::repair_on(backend.clone(), options())?.offsets_lost(),
+        1
+    );
+    Ok((backend, store))
+}
+
+#[test]
+fn a_redaction_reports_a_kept_file_only_if_it_may_have_the_record() -> Result<()> {
+    let long = Vec::from_iter((0..600_000_u32).map(|n| (n % 251) as u8));
+    for record in [
+        NewRecord::new("SECRET"),
+        NewRecord::new("").key("SECRET"),
+        NewRecord::new(&[0; 100]),
+        NewRecord::new(&long),
+    ] {
+        let is_reported = |name: &str, change: &dyn Fn(&mut Vec<u8>)| {
+            let (backend, mut store) = repaired(record)?;
+            change(&mut store);
+            backend.insert(name, store);
+            let log = Log::open_on(backend, options())?;
+            assert!(!log.redact(Offset(3))? || name.starts_with("summary"));
+            log.redact(Offset(1))
+        };
+        assert!(!is_reported("notes.txt", &|_| ())?);
+        for name in [
+            "0.store.damaged-7",
+            "5.store.damaged-journal",
+            "summary.damaged-0",
+        ] {
+            assert!(is_reported(name, &|_| ())?, "{name}");
+        }
+        // The copy itself may be damaged, as when the record was restored from a backup after the repair.
+        assert!(is_reported("0.store.damaged-1", &|store| store[38] ^= 1)?);
+    }
+    // The copy may span two reads, and its checksum may be what is damaged.
+    for before in (256 << 10) - 70..(256 << 10) + 2 {
+        let (backend, _) = repaired(NewRecord::new("SECRET"))?;
+        backend.insert(
+            "0.store.damaged-2",
+            [&vec![0; before][..], b"SECRET"].concat(),
+        );
+        assert!(
+            Log::open_on(backend, options())?.redact(Offset(1))?,
+            "{before}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn kept_files_are_removed_with_their_segments() -> Result<()> {
+    type Removal = fn(&Log<MemoryBackend>) -> Result<()>;
+    let removals: [(Removal, &[u64]); 6] = [
+        (|log| log.truncate_before(Offset(1)), &[0, 3, 9]),
+        (|log| log.truncate_before(Offset(3)), &[3, 9]),
+        (|log| log.truncate_before(Offset(4)), &[]),
+        (|log| log.truncate_after(Offset(2)), &[0]),
+        (
+            |log| {
+                log.truncate_before(Offset(3))
+                    .and_then(|()| log.truncate_after(Offset(2)))
+            },
+            &[],
+        ),
+        (Log::reset, &[]),
+    ];
+    let others = [
+        "0.store.damaged-",
+        "0.store.damaged-journal",
+        "notes.damaged-1",
+    ];
+    for (remove, left) in removals {
+        let (backend, store) = repaired(NewRecord::new("SECRET"))?;
+        // Segment 9 stands for one that was dropped with a torn tail.
+        for name in others
+            .iter()
+            .chain(&["3.store.damaged-12", "9.store.damaged-1"])
+        {
+            backend.insert(*name, store.clone());
+        }
+        remove(&Log::open_on(backend.clone(), options())?)?;
+        let (foreign, kept): (Vec<_>, Vec<_>) = (files(&backend).into_keys())
+            .filter(|name| name.contains(".damaged-"))
+            .partition(|name| others.contains(&&**name));
+        let bases = kept.iter().map(|name| name[..1].parse::<u64>().unwrap());
+        assert_eq!(Vec::from_iter(bases), left);
+        assert_eq!(foreign, others);
     }
     Ok(())
 }

@@ -4,3 +4,4 @@ pub(crate) mod directory;
 pub(crate) mod files;
 pub(crate) mod foreign;
 pub(crate) mod home;
+pub(crate) mod set_aside;

@@ -1,7 +1,7 @@
 //! `proglog repair` marks damaged records as lost, reports them and saves their bytes. The rest of the log is sound
 //! afterwards.
 
-use std::{collections::BTreeMap, fs, path::Path, process::Command};
+use std::{collections::BTreeMap, fs, ops::Range, path::Path, process::Command};
 
 use proglog_harness::Running;
 use serde_json::{Value, json};
@@ -12,6 +12,8 @@ on_both_engines!(
     a_damaged_record_is_given_up_and_kept,
     a_dry_run_changes_nothing,
     a_copy_is_repaired_and_the_log_left,
+    a_redaction_after_a_repair_leaves_no_copy,
+    a_store_that_an_older_repair_kept_is_reported_and_removed,
     what_is_sound_stays,
     an_unclean_stop_is_told,
     one_who_hears_no_report_still_sees_the_exit_code,
@@ -45,6 +47,11 @@ fn json_told(command: Command, exit: i32) -> Value {
     json_lines(told(command, exit).as_bytes()).remove(0)
 }
 
+/// Returns the file in which a repair keeps this range of a store.
+fn only(store: &[u8], range: Range<usize>) -> Vec<u8> {
+    [&vec![0; range.start], &store[range]].concat()
+}
+
 fn a_damaged_record_is_given_up_and_kept(engine: &str) {
     let log = damaged(engine);
     let before = files(&log.dir);
@@ -62,7 +69,7 @@ fn a_damaged_record_is_given_up_and_kept(engine: &str) {
     let mut after = files(&log.dir);
     assert_eq!(
         after.remove("0.store.damaged-1"),
-        before.get("0.store").cloned()
+        Some(only(&before["0.store"], 29..60))
     );
     for (name, bytes) in &before {
         assert_eq!(after[name] == *bytes, !name.starts_with("0."), "{name}");
@@ -115,11 +122,50 @@ fn a_copy_is_repaired_and_the_log_left(engine: &str) {
     let copy = log.path().join("copy");
     told(log.verb("repair", &[&"--to", &copy]), 1);
     assert_eq!(files(&log.dir), before);
-    assert_eq!(files(&copy)["0.store.damaged-1"], before["0.store"]);
+    assert_eq!(
+        files(&copy)["0.store.damaged-1"],
+        only(&before["0.store"], 29..60)
+    );
     printed(proglog(engine, "verify", &[&copy]), b"");
     told(log.verb("verify", &[]), 1);
     let all = printed(proglog(engine, "tail", &[&copy]), b"");
     assert_eq!(all, b"000\n002\n003\n004\n005\n006\n007\n008\n");
+}
+
+fn files_with(log: &NewLog, text: &str) -> Vec<String> {
+    let mut files = files(&log.dir);
+    files.retain(|_, bytes| String::from_utf8_lossy(bytes).contains(text));
+    files.into_keys().collect()
+}
+
+/// Repairs a log whose first record is damaged, and redacts the second. Returns the log and `copies_left`.
+fn repaired_and_redacted(engine: &str, keeps_whole_store: bool) -> (NewLog, Value) {
+    let log = NewLog::new(engine);
+    log.append(&[], b"ann\nSECRET\nbob\n");
+    flip_a_bit(&log.dir.join("0.store"), b"ann");
+    let store = fs::read(log.dir.join("0.store")).unwrap();
+    told(log.verb("repair", &[]), 1);
+    if keeps_whole_store {
+        fs::write(log.dir.join("0.store.damaged-1"), store).unwrap();
+    }
+    let report = run(log.verb("redact", &[&"1", &"--json"]), b"");
+    let is_left = json_lines(&report.stdout)[0]["copies_left"].take();
+    (log, is_left)
+}
+
+fn a_redaction_after_a_repair_leaves_no_copy(engine: &str) {
+    let (log, is_left) = repaired_and_redacted(engine, false);
+    assert_eq!(is_left, false);
+    assert_eq!(files_with(&log, "SECRET"), [""; 0]);
+    assert_eq!(files_with(&log, "bob"), ["0.store"]);
+}
+
+fn a_store_that_an_older_repair_kept_is_reported_and_removed(engine: &str) {
+    let (log, is_left) = repaired_and_redacted(engine, true);
+    assert_eq!(is_left, true);
+    assert_eq!(files_with(&log, "SECRET"), ["0.store.damaged-1"]);
+    printed(log.verb("truncate", &[&"--before", &"3"]), b"");
+    assert_eq!(files_with(&log, "SECRET"), [""; 0]);
 }
 
 fn what_is_sound_stays(engine: &str) {
@@ -149,7 +195,10 @@ fn an_unclean_stop_is_told(engine: &str) {
             "bytes": { "file": "0.store.damaged-1", "position": end, "bytes": 13 },
         })
     );
-    assert_eq!(fs::read(log.dir.join("0.store.damaged-1")).unwrap(), bytes);
+    assert_eq!(
+        fs::read(log.dir.join("0.store.damaged-1")).unwrap(),
+        only(&bytes, end..bytes.len())
+    );
     assert_eq!(fs::read(&store).unwrap(), bytes[..end]);
 }
 

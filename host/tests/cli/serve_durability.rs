@@ -20,7 +20,7 @@ on_both_engines!(
     an_append_fails_if_its_directory_was_replaced,
     a_name_is_free_after_a_kill_during_the_deletion_of_the_last_fork,
     a_redaction_that_cannot_read_a_fork_reports_a_copy,
-    a_redaction_reports_the_store_that_a_repair_has_set_aside,
+    a_redaction_reports_the_files_that_were_set_aside_with_its_record,
     messages_can_be_removed_on_a_full_disk,
     a_stream_does_not_expire_under_its_live_readers,
 );
@@ -119,18 +119,34 @@ fn a_redaction_that_cannot_read_a_fork_reports_a_copy(engine: &str) {
     assert_eq!(site.read("sound"), r#"[1,"latest"]"#);
 }
 
-fn a_redaction_reports_the_store_that_a_repair_has_set_aside(engine: &str) {
+fn a_redaction_reports_the_files_that_were_set_aside_with_its_record(engine: &str) {
     let mut site = Site::new(engine, &[]);
-    site.create("a", &[], r#""private""#);
-    site.append("a", r#""broken""#);
+    site.create("a", &[], r#"["r0","r1","r2","r3","r4","r5","broken"]"#);
+    site.ok("POST /v1/records", r#""cm9vdA==""#);
     site.end(Signal::TERM);
     site.damage("a", "broken");
     assert_eq!(site.run("repair", &[&site.dir]).0, 1);
+    let journal = site
+        .dir
+        .join("stream-0000000000000001-0.store.damaged-journal");
+    std::fs::write(site.file("a", "0.store.damaged-2"), r#""r1""#).unwrap();
+    std::fs::write(journal, r#""r2" "r3""#).unwrap();
+    std::fs::write(site.dir.join("0.store.damaged-1"), "root").unwrap();
+    let (_, said) = site.run("redact", &[&site.file("a", ""), &"3", &"--json"]);
+    assert!(said.contains(r#""copies_left":true"#), "{said}");
     site.start();
-    assert_eq!(
-        site.ok("DELETE /v1/records/a?offset=0", "")["copies_left"],
-        true
-    );
+    let is_left =
+        |path: &str| site.ok(&format!("DELETE /v1/records{path}"), "")["copies_left"].take();
+    for (offset, expected) in [(0, false), (1, true), (2, true), (4, false)] {
+        assert_eq!(
+            is_left(&format!("/a?offset={offset}")),
+            expected,
+            "{offset}"
+        );
+    }
+    assert_eq!(is_left("?offset=0"), true);
+    std::fs::create_dir(site.dir.join("journal-0000000000000001.damaged")).unwrap();
+    assert_eq!(is_left("/a?offset=5"), true);
 }
 
 fn messages_can_be_removed_on_a_full_disk(engine: &str) {

@@ -361,41 +361,26 @@ impl Round<'_> {
         next.unwrap_or(base).saturating_sub(base)
     }
 
-    /// Checks that the removed bytes were saved in the files that `repair` lists.
+    /// Checks that the removed bytes, and no others, were saved in the files that `repair` lists.
     fn check_kept(&self, repair: &Repair) {
-        let now = files_in(self.directory);
+        let mut now = files_in(self.directory);
         let lost = repair.lost.iter().map(|lost| (lost.segment, &lost.bytes));
         let lost = lost.filter_map(|(base, kept)| Some((base, kept.as_ref()?)));
         let others = repair
             .set_aside
             .iter()
             .map(|other| (other.segment, &other.bytes));
+        let mut expected = Files::new();
         for (base, kept) in lost.chain(others) {
-            let store = &self.before[&format!("{base}.store")];
-            let file = &now[kept.file.as_ref().unwrap()];
-            // The file can be shorter than the store, because a torn tail is cut off first and kept in a file of its
-            // own.
-            assert!(store.starts_with(file), "{}", self.what);
-            assert!(
-                kept.position + kept.bytes <= file.len() as u64,
-                "{}",
-                self.what
-            );
             assert!(kept.bytes > 0, "{}", self.what);
+            let [start, end] =
+                [kept.position, kept.position + kept.bytes].map(|it| usize::try_from(it).unwrap());
+            let file = expected.entry(kept.file.clone().unwrap()).or_default();
+            file.resize(file.len().max(end), 0);
+            file[start..end].copy_from_slice(&self.before[&format!("{base}.store")][start..end]);
         }
-        let torn = repair.set_aside.iter();
-        let torn = torn.filter(|other| other.reason == SetAsideReason::TornTail);
-        for other in torn {
-            let store = &self.before[&format!("{}.store", other.segment)];
-            let file = &now[other.bytes.file.as_ref().unwrap()];
-            assert_eq!(store, file, "{}", self.what);
-        }
-        for base in &repair.rewritten {
-            let kept = now
-                .keys()
-                .any(|name| name.starts_with(&format!("{base}.store.damaged-")));
-            assert!(kept, "{}", self.what);
-        }
+        now.retain(|name, _| name.contains(".damaged-"));
+        assert_eq!(now, expected, "{}", self.what);
     }
 
     fn is_as_before(&self, base: u64) -> bool {

@@ -7,6 +7,7 @@ use crate::{
     error::BoxedError,
     file_names::store_name,
     log::shared::{directory::REMOVE_RECORDS, segments::SegmentEntry, subscribers::Truncation},
+    segment::may_be_set_aside,
     steps::finish,
 };
 
@@ -20,7 +21,8 @@ impl<B: Backend> Log<B> {
     /// [snapshot](Log::snapshot); redact it there too. The bytes may also remain on disk until their blocks are
     /// reused. If another thread truncates the record meanwhile, the result says nothing about copies.
     ///
-    /// The files `*.store.damaged-N` that a repair has kept are neither changed nor reported. Delete them yourself.
+    /// The result is also `true` if a file `*.damaged-*` in the log's directory, such as one that a repair has kept,
+    /// may hold the record. Delete that file.
     ///
     /// The result is also `true` if the log is a server's stream whose summary may contain the record. Use `proglog redact`
     /// there, which withdraws that summary.
@@ -69,7 +71,10 @@ impl<B: Backend> Log<B> {
         let shared = &self.shared;
         shared.status.check_writable()?;
         let _rewriting = shared.rewriter.lock();
-        let record_bytes = self.read(offset)?.frame().len() as u64;
+        let record = self.read(offset)?;
+        let record_bytes = record.frame().len() as u64;
+        let is_set_aside = may_be_set_aside(shared.directory.backend(), &record).await;
+        drop(record);
         if shared.segments.unsealed().count() > 0 {
             // Free the preallocated space of full segments before asking how much space is left.
             shared.commit.lead().seal_all()?;
@@ -86,20 +91,20 @@ impl<B: Backend> Log<B> {
             let entry = self.sealed_entry_of(offset)?;
             let name = store_name(entry.base);
             let store = shared.directory.backend().open(&name, Access::Read);
-            let is_shared = match store.and_then(|store| store.is_shared()) {
-                Err(_) if self.was_truncated(offset, truncations)? => return Ok(false),
-                found => found.map_err(|e| Error::io("open", name, e))?,
+            let has_copy = match store.and_then(|store| store.is_shared()) {
+                Err(_) if self.was_truncated(offset, truncations)? => return Ok(is_set_aside),
+                is_shared => is_shared.map_err(|e| Error::io("open", name, e))? || is_set_aside,
             };
             let mut should_remove = |other| (other == offset).then_some(GapCause::Redacted);
             if !self.was_truncated(offset, truncations)?
                 && let Some(removed) = shared.rewriter.rewrite(&entry, &mut should_remove).await?
             {
                 shared.scheduler.catch_up()?;
-                return Ok(is_shared || removed.was_shared || self.is_in_summary(offset));
+                return Ok(has_copy || removed.was_shared || self.is_in_summary(offset));
             }
             // A concurrent truncation cancels the rewrite. Retry if the record survived the truncation.
             if self.was_truncated(offset, truncations)? {
-                return Ok(is_shared);
+                return Ok(has_copy);
             }
         }
     }

@@ -2,7 +2,7 @@
 
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 use std::path::Path;
-use std::{collections::BTreeMap, io};
+use std::{collections::BTreeMap, io, ops::Range};
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,7 @@ use crate::{
     log::shared::recover::{OpenedLog, open_to_inspect, open_to_write},
     memory,
     segment::{
-        GAP_ENTRIES_MAX, Place, Rewritten, Segment, create_gap_segment, set_aside, sync_directory,
+        GAP_ENTRIES_MAX, Place, Rewritten, Segment, create_gap_segment, keep_ranges, sync_directory,
     },
     steps::finish,
 };
@@ -85,8 +85,8 @@ pub enum SetAsideReason {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Kept {
-    /// The file in the log's directory that holds the bytes. It is a copy of the whole store from before the repair. It
-    /// is `None` if the repair was only planned.
+    /// The file in the log's directory that holds the bytes. It has zeros in place of the bytes that stay in the store.
+    /// It is `None` if the repair was only planned.
     pub file: Option<String>,
     /// The position of the bytes in that file, and in the original store.
     pub position: u64,
@@ -132,9 +132,10 @@ impl Log<FsBackend> {
     ///
     /// Close the log before the repair, and open it again afterwards.
     ///
-    /// The removed bytes are kept: before a damaged segment is rewritten, its store is copied to
-    /// `{base}.store.damaged-{n}`. The last segment's store is copied too before a torn tail is cut off it. Logs ignore
-    /// these copies. The disk needs room for two copies of a damaged segment.
+    /// The removed bytes are kept: before a damaged segment is rewritten or a torn tail is cut off, those bytes are
+    /// copied to the file `{base}.store.damaged-{n}`. It has none of the records that stay in the log, and is deleted
+    /// when a truncation or retention removes the segment. The disk needs room for a copy of the damaged segment. On a
+    /// file system without sparse files, it needs room for two.
     ///
     /// A crash leaves each segment either as it was or repaired. Run the repair again after a crash.
     ///
@@ -327,16 +328,25 @@ impl<'a, B: Backend> Repairing<'a, B> {
         }
     }
 
-    /// Copies each store that has a torn tail, because opening the log for writing cuts the tail off.
+    /// Keeps the bytes of each torn tail, because opening the log for writing cuts them off.
     fn keep_torn_tails(&mut self, report: &Report) -> Result<(), BoxedError> {
         self.take_torn_tails(report);
-        let torn = self.repair.set_aside.iter();
-        let torn: Vec<Offset> = torn.map(|tail| tail.segment).collect();
-        torn.into_iter().try_for_each(|base| self.keep(base))
+        for SetAside { segment, bytes, .. } in self.repair.set_aside.clone() {
+            let mut range = bytes.range();
+            // If the segment is left without offsets, opening also cuts off the stray bytes before its tail.
+            if (report.segments.iter()).any(|it| it.base == segment && it.next == segment) {
+                range.start = 0;
+            }
+            self.keep(segment, &[range])?;
+        }
+        Ok(())
     }
 
-    /// Copies a segment's store to the first free name of the form `{base}.store.damaged-{n}`.
-    fn keep(&mut self, base: Offset) -> Result<(), BoxedError> {
+    /// Copies ranges of a segment's store to the first free name of the form `{base}.store.damaged-{n}`.
+    fn keep(&mut self, base: Offset, ranges: &[Range<u64>]) -> Result<(), BoxedError> {
+        if ranges.is_empty() {
+            return Ok(());
+        }
         let names = self.backend.list();
         let names = names.map_err(|e| Error::io("list", self.backend.name(), e))?;
         let mut n = 1;
@@ -344,7 +354,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
             let name = damaged_name(base, n);
             // Also check `is_free`: a subdirectory may have this name, and `names` lists only files.
             if !names.contains(&name) && is_free(self.backend, &name) {
-                set_aside(self.backend, base, &name)?;
+                keep_ranges(self.backend, base, &name, ranges)?;
                 return self.repair.kept_in(base, &name);
             }
             n += 1;
@@ -409,7 +419,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
         }
         let place = Place::Sealed { next };
         if plan.is_to_rewrite {
-            self.keep(base)?;
+            self.keep(base, &plan.removed)?;
             let opened = Segment::scan_files(self.backend, base, place, false, self.options)?;
             let mut damage = opened.report.map_or_else(Vec::new, |found| found.damage);
             for stretch in &mut damage {
@@ -455,6 +465,8 @@ fn is_free<B: Backend>(backend: &B, name: &str) -> bool {
 struct Plan {
     lost: Vec<Lost>,
     set_aside: Vec<SetAside>,
+    /// The positions of the bytes that the segment loses, lowest first.
+    removed: Vec<Range<u64>>,
     is_to_rewrite: bool,
     /// Lost offsets at the end of this segment, to be stored as a gap in a new, otherwise empty segment.
     gap_segment: Option<Gap>,
@@ -490,8 +502,12 @@ impl Plan {
             records: tail.records,
             bytes: Kept::at(tail.position, tail.bytes),
         }));
-        let has_bytes = found.damage.iter().any(|damage| damage.bytes > 0);
-        plan.is_to_rewrite = has_bytes || tail.is_some();
+        memory::reserve(&mut plan.removed, found.damage.len() + 1)?;
+        let damaged = found.damage.iter().filter(|damage| damage.bytes > 0);
+        let damaged = damaged.map(|damage| damage.position..damage.position + damage.bytes);
+        let trailing = tail.map(|tail| tail.position..tail.position + tail.bytes);
+        plan.removed.extend(damaged.chain(trailing));
+        plan.is_to_rewrite = !plan.removed.is_empty();
         let at_end = plan.lost.last();
         let Some(at_end) =
             at_end.filter(|lost| lost.end().is_none_or(|end| end == found.store_bytes))
@@ -525,7 +541,7 @@ impl Lost {
 
     /// Returns the position after the damaged bytes, if there are any.
     fn end(&self) -> Option<u64> {
-        self.bytes.as_ref().map(|kept| kept.position + kept.bytes)
+        self.bytes.as_ref().map(|kept| kept.range().end)
     }
 }
 
@@ -551,5 +567,9 @@ impl Kept {
             position,
             bytes,
         }
+    }
+
+    fn range(&self) -> Range<u64> {
+        self.position..self.position + self.bytes
     }
 }

@@ -10,7 +10,7 @@ use crate::{
     Access, Backend, BackendFile, Error, Offset, Options, Report, Result,
     error::BoxedError,
     file_names::{
-        cut_name, index_base, index_name, is_garbage, is_snapshot, may_be_index,
+        cut_name, damaged_base, index_base, index_name, is_garbage, is_snapshot, may_be_index,
         replacement_target, rewritten_to, store_base,
     },
     memory,
@@ -28,6 +28,8 @@ pub(crate) struct OpenedLog<B: Backend> {
     pub(crate) durable: Offset,
     pub(crate) report: Report,
     pub(crate) is_snapshot: bool,
+    /// Whether the directory has files in which a repair kept bytes.
+    pub(crate) has_kept_files: bool,
     /// Whether the directory has the file of an outbox.
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     pub(crate) is_shipped: bool,
@@ -188,6 +190,7 @@ fn open_listed<B: Backend>(
     let names = &listed.names;
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     let is_shipped = names.iter().any(|name| name == super::outbox::OUTBOX_FILE);
+    let has_kept_files = names.iter().any(|name| damaged_base(name).is_some());
     // Leave room for the segments that recovery adds.
     let mut sealed = Vec::new();
     memory::reserve(&mut sealed, listed.bases.len() + 1)?;
@@ -211,6 +214,7 @@ fn open_listed<B: Backend>(
             durable: first,
             report: Report::default(),
             is_snapshot: is_snapshot(names),
+            has_kept_files,
             #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
             is_shipped,
         });
@@ -264,6 +268,7 @@ fn open_listed<B: Backend>(
         durable: opened.durable,
         report,
         is_snapshot: is_snapshot(names),
+        has_kept_files,
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
         is_shipped,
     })

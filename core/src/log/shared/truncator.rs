@@ -21,8 +21,8 @@ use crate::{
     index::bytes_in_memory,
     memory,
     segment::{
-        CutCopy, Segment, create_gap_segment, remove_files, remove_index, remove_store,
-        require_unheld, sync_directory,
+        CutCopy, Segment, create_gap_segment, remove_files, remove_index, remove_kept,
+        remove_store, require_unheld, sync_directory,
     },
     sync::{Mutex, MutexGuard},
 };
@@ -42,6 +42,8 @@ pub(crate) struct Truncator<B: Backend> {
     /// Held while a thread removes, replaces or verifies the files of segments. Taken before the lead and the writer's
     /// lock, so that waiting for it stops no append.
     removing: Mutex<()>,
+    /// Whether the directory had files of a repair when the log was opened. No repair runs while it is open.
+    has_kept_files: bool,
     commit: Arc<GroupCommit<B>>,
     writer: Arc<Writer<B>>,
     outbox: Arc<Outbox<B>>,
@@ -51,10 +53,15 @@ pub(crate) struct Truncator<B: Backend> {
 }
 
 impl<B: Backend> Truncator<B> {
-    pub(crate) fn new(commit: &Arc<GroupCommit<B>>, outbox: &Arc<Outbox<B>>) -> Self {
+    pub(crate) fn new(
+        commit: &Arc<GroupCommit<B>>,
+        outbox: &Arc<Outbox<B>>,
+        has_kept_files: bool,
+    ) -> Self {
         let writer = commit.writer();
         Self {
             removing: Mutex::default(),
+            has_kept_files,
             commit: Arc::clone(commit),
             writer: Arc::clone(writer),
             outbox: Arc::clone(outbox),
@@ -157,9 +164,11 @@ impl<B: Backend> Truncator<B> {
         drop(list);
         // The segment that stays must have a durable name before the others lose theirs.
         self.directory.sync()?;
-        let writer = self.writer.lock()?;
+        let mut writer = self.writer.lock()?;
         let list = self.segments.list_owned();
         let count = count_in(&list);
+        let lowest = list.bases()[count];
+        let is_emptied = count > 0 && lowest == writer.active().next_offset();
         list.require_memory_to_copy()?;
         if count > 0 {
             self.directory.end_snapshot()?;
@@ -169,7 +178,17 @@ impl<B: Backend> Truncator<B> {
         self.segments.close_first(&list, count);
         // A failure must poison the log: the next removal would skip the remaining files, and leave a hole.
         let bases = list.bases()[..count].iter().copied();
-        self.directory.write(|backend| remove_files(backend, bases))
+        self.directory
+            .write(|backend| remove_files(backend, bases))?;
+        self.remove_kept(&|base| base < lowest.min(offset) || is_emptied)
+    }
+
+    /// Removes the files that a repair kept of removed segments, because they may hold removed records.
+    fn remove_kept(&self, is_removed: &dyn Fn(Offset) -> bool) -> Result<(), BoxedError> {
+        if !self.has_kept_files {
+            return Ok(());
+        }
+        (self.directory).write_retryable(|backend| remove_kept(backend, is_removed))
     }
 
     pub(crate) fn truncate_after(&self, offset: Offset) -> Result<(), BoxedError> {
@@ -216,7 +235,8 @@ impl<B: Backend> Truncator<B> {
         self.directory.write(|_| {
             self.truncate_to(&mut writer, &list, next, gap, ends_at, copy)?;
             self.outbox.renew_source(next)
-        })
+        })?;
+        self.remove_kept(&|base| base >= next || next == list.lowest())
     }
 
     fn truncate_to(
@@ -336,7 +356,8 @@ impl<B: Backend> Truncator<B> {
         // Seal the segments that are not sealed yet. Otherwise a crash could leave a torn segment with others after it.
         leader.seal_all()?;
         self.directory.end_snapshot()?;
-        (self.directory).write(|backend| self.replace_all_segments(backend, &mut writer))
+        (self.directory).write(|backend| self.replace_all_segments(backend, &mut writer))?;
+        self.remove_kept(&|_| true)
     }
 
     fn replace_all_segments(

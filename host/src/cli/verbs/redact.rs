@@ -27,10 +27,10 @@ use crate::cli::{
 /// terminal. To keep the summary, first store a corrected one with `without=OFFSET` in the query.
 /// To find the offset, use `proglog tail --offsets`.
 ///
-/// Copies keep the record: snapshots, exports, backups, and files that `proglog repair` has set aside. Redact it in
-/// every snapshot, fork by fork, even if the command warns of none. On a server, a stream's forks are redacted too, and a
-/// removed stream can be redacted while it is kept. While the server runs, both need the stream's URL.
-/// The bytes may stay on the disk until the file system reuses the space.
+/// Copies keep the record: snapshots, exports and backups. Redact it in every snapshot, fork by fork, even if the
+/// command warns of none. It also warns if a file named *.damaged* may hold the record. On a server, a stream's forks
+/// are redacted too, and a removed stream can be redacted while it is kept. While the server runs, both need the
+/// stream's URL. The bytes may stay on the disk until the file system reuses the space.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -109,11 +109,13 @@ impl Redact {
             ));
         } else if copies.are_left && !target.capabilities().has_files {
             note(
-                "a copy may still have the record: a snapshot, or a database's dead rows, write-ahead log and backups",
+                "a copy may still have the record: a snapshot, a file named *.damaged*, or a database's dead rows, \
+                 write-ahead log and backups",
             );
         } else if copies.are_left {
             note(
-                "a snapshot or other copy of the log may still have the record; redact it there too",
+                "a snapshot or other copy of the log may still have the record; redact it there too, and delete any file \
+                 named *.damaged* that has it",
             );
         }
         let mut summary = json!(copies);

@@ -24,9 +24,9 @@ use crate::cli::{
 /// Replace damaged records with gaps, so that the log is sound again
 ///
 /// The command prints which offsets are lost, why, and where their bytes are kept. Before rewriting a damaged segment,
-/// it copies the segment's store file to SEGMENT.store.damaged-N in the same directory. Reading a lost offset then
-/// fails with exit code 3. All other records keep their exact bytes, and segments without damage are not touched. If
-/// the repair is interrupted, run it again.
+/// it copies the damaged bytes to the file SEGMENT.store.damaged-N, which stays until the segment is removed. Reading a
+/// lost offset then fails with exit code 3. All other records keep their exact bytes, and segments without damage are
+/// not touched. If the repair is interrupted, run it again.
 ///
 /// In a server's directory, this also repairs all streams and the metadata files, also if a file is missing or
 /// unreadable. It gives up the streams that have vanished. If the disk cannot read the server's

@@ -3,8 +3,7 @@
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
-    fs, iter,
-    path::PathBuf,
+    iter,
     sync::{Arc, atomic::Ordering::SeqCst},
 };
 
@@ -31,6 +30,7 @@ use crate::{
         summary,
     },
     sha256,
+    storage::set_aside,
     streams::{
         Settings, Stream,
         redact::{
@@ -228,7 +228,10 @@ impl Redactions {
         }
         redaction.redact_dependents(|_| true)?;
         let record = redaction.record.as_ref();
-        are_left |= members.iter().any(|it| has_set_aside(it, record));
+        let mut directories = (members.iter()).filter_map(|it| it.file.home().backend.path());
+        are_left |= directories.any(|it| set_aside::is_in_stream(it, record))
+            || (self.settings.home.backend.path())
+                .is_some_and(|it| set_aside::is_in_journal(it, record));
         let copies = redaction.finish(are_left)?;
         if is_resumed && copies.are_left {
             // Ignore errors: the background work tries again.
@@ -471,21 +474,5 @@ fn lacks_record(
     Some(match read_if_present(&*log, offset).ok()? {
         Some(copy) => record.is_some_and(|it| !may_share(it, &copy) && !may_share(&copy, it)),
         None => summary.is_none_or(|it| it.offset.is_some_and(|end| end <= offset)),
-    })
-}
-
-/// Returns whether a record may remain in a damaged store or summary that a repair has kept.
-fn has_set_aside(stream: &Stream, record: Option<&Record>) -> bool {
-    let Some(Ok(files)) = stream.file.home().backend.path().map(fs::read_dir) else {
-        return false;
-    };
-    let has_it = |store: &PathBuf| {
-        let both = record.and_then(|it| Some((it, fs::read(store).ok()?)));
-        both.is_none_or(|(record, bytes)| memchr::memmem::find(&bytes, record.value()).is_some())
-    };
-    files.flatten().any(|file| {
-        let name = file.file_name().to_string_lossy().into_owned();
-        name.contains("summary.damaged-")
-            || name.contains(".store.damaged-") && has_it(&file.path())
     })
 }

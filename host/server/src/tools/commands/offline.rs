@@ -16,7 +16,10 @@ use crate::{
         state::{NO_HEADERS, record_sender},
         summary,
     },
-    storage::home::{encoded_name, is_hashed},
+    storage::{
+        home::{CONFIG_FILE, encoded_name, is_hashed},
+        set_aside,
+    },
     streams::{
         CopiedState,
         clock::{self, ServerClock},
@@ -194,15 +197,21 @@ pub fn redact_record(
         let message = "this would delete the stream's summary, the only copy of the removed records' state; first store a corrected one";
         return Err(Error::new(ErrorKind::Conflict, message));
     }
+    let record = log.read(offset).ok();
     remove_records(directory, log, Removal::At(offset), || {
         let is_withdrawn = had_summary && !has_summary();
         let is_summary_clean = is_withdrawn || had_summary && is_left_out(directory, offset)?;
         let is_gone = |kind| matches!(kind, ErrorKind::Gap | ErrorKind::OffsetOutOfRange);
         let mut copies = match log.redact_and_list(offset) {
             // The record was already removed from the log, so only the summary could have it.
-            Err(error) if is_summary_clean && is_gone(error.kind()) => Copies::default(),
+            Err(error) if is_summary_clean && is_gone(error.kind()) => {
+                Copies::new(set_aside::is_in_stream(directory, None), Vec::new())
+            }
             copies => copies?,
         };
+        // A stream's directory is SERVER/streams/NAME.
+        copies.are_left |= directory.join(CONFIG_FILE).exists()
+            && set_aside::is_in_journal(&directory.join("../.."), record.as_ref());
         copies.is_summary_withdrawn |= is_withdrawn;
         copies.is_history_gone |= is_withdrawn && is_history_gone;
         Ok(copies)
