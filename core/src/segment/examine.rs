@@ -2,7 +2,7 @@
 
 use super::{
     Place,
-    recovery::{End, Scanned, scan},
+    recovery::{End, Scanned, is_prepared_from, scan},
 };
 use crate::{
     Offset, Options,
@@ -11,7 +11,7 @@ use crate::{
     index::Index,
     memory,
     report::{IndexState, SegmentReport},
-    storage::{BackendFile, zeros},
+    storage::BackendFile,
     store::StoreFile,
 };
 
@@ -61,8 +61,6 @@ pub(super) fn closed_cleanly<F: BackendFile>(
     Ok(ending.filter(|ending| ending.position == store.len()))
 }
 
-const CHUNK: usize = 64 << 10;
-
 /// Like [`closed_cleanly`], but for the last segment: allows preallocated zeros after the last frame and index entry,
 /// and excludes them from the store's length. So a log that was killed between two appends opens without a scan.
 ///
@@ -86,22 +84,6 @@ pub(super) fn at_rest<F: BackendFile>(
     }
     store.end_at(ending.position);
     Ok(Some(ending))
-}
-
-/// Returns whether there are only zeros from `position` on.
-fn is_prepared_from<F: BackendFile>(
-    store: &StoreFile<F>,
-    mut position: u64,
-) -> Result<bool, BoxedError> {
-    let room = store.len().saturating_sub(position);
-    let mut chunk = memory::zeroed(usize::try_from(room).map_or(CHUNK, |room| room.min(CHUNK)))?;
-    loop {
-        match store.read_at(&mut chunk, position)? {
-            0 => return Ok(true),
-            read if zeros::all(&chunk[..read]) => position += read as u64,
-            _ => return Ok(false),
-        }
-    }
 }
 
 /// How many adjacent gaps are skipped to find the record before them.

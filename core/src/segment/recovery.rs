@@ -17,7 +17,7 @@ use self::{
 pub(crate) use self::{
     gaps::{leading_gap, leads},
     unwritten::SECTOR_BYTES,
-    window::zeros_from,
+    window::{is_prepared_from, zeros_from},
 };
 use crate::{
     Error, Gap, Offset, Result,
@@ -402,12 +402,15 @@ impl<F: BackendFile> Scan<'_, F> {
             End::Sealed { gap_from, .. } => gap_from,
         };
         let found = self.next_record(position, first, first < promised)?;
-        let is_readable = |end| !self.window.store().has_unreadable(position..end);
+        let store = self.window.store();
+        let is_readable = |end| !store.has_unreadable(position..end);
         // The bytes are a torn tail if they cannot contain acknowledged records and no valid record follows. In the
-        // last segment, an unreadable sector rules that out, because it might hide valid records. In a sealed segment,
+        // last segment, an unreadable sector rules that out if it might hide valid records. In a sealed segment,
         // misplaced records do not rule it out, because their offsets belong to the next segment.
         if first >= promised
-            && (matches!(end, End::Sealed { .. }) || is_readable(length))
+            && (matches!(end, End::Sealed { .. })
+                || is_readable(length)
+                || self.frames_end_before_bad_sector(position)?)
             && (matches!(found, After::Nothing { .. })
                 || matches!((&found, end), (After::Misplaced { .. }, End::Sealed { .. })))
         {
@@ -416,7 +419,8 @@ impl<F: BackendFile> Scan<'_, F> {
                 position,
                 bytes: length - position,
                 records: 0,
-                zeros: matches!(found, After::Nothing { zeros: true }),
+                zeros: matches!(found, After::Nothing { zeros: true })
+                    || !is_readable(length) && is_prepared_from(store, position)?,
                 sealed: matches!(end, End::Sealed { .. }),
             });
             return Ok(Bad::TornTail);
@@ -487,6 +491,21 @@ impl<F: BackendFile> Scan<'_, F> {
         scanned.next = next;
         scanned.end = after;
         Ok(bad)
+    }
+
+    /// Returns whether unwritten space begins before any bad sector: at `position`, or after at most two frames that a
+    /// killed append left unfinished there. Records are synced in order, so such a sector hides no synced one.
+    fn frames_end_before_bad_sector(&mut self, position: u64) -> Result<bool, BoxedError> {
+        let mut end = position;
+        for _ in 0..=2 {
+            if end >= self.window.length() {
+                break;
+            } else if self.has_no_length_at(end)? {
+                return Ok(!self.window.store().has_unreadable(position..end + 1));
+            }
+            end = self.claimed_end(end)?;
+        }
+        Ok(false)
     }
 
     /// Returns where damage ends if no record follows it. Prepared space that was never written is not part of the

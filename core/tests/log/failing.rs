@@ -5,7 +5,8 @@
 use std::{fs, path::Path};
 
 use proglog::{
-    Backend, Damaged, Durability, Error, Fault, FaultBackend, Log, Offset, Options, Record, Result,
+    Access, Backend, BackendFile, Clock, Damaged, Durability, Error, Fault, FaultBackend, Log,
+    Offset, Options, Record, Result,
 };
 
 fn options() -> Options {
@@ -29,6 +30,86 @@ fn is_unreadable(read: &Result<Record>) -> bool {
             ..
         })
     )
+}
+
+/// Returns a killed log with three records, preallocated space and a bad sector. `after` follows the records. The index
+/// confirms `confirmed` of them.
+fn killed_with_bad_sector(
+    value_bytes: usize,
+    confirmed: usize,
+    after: &[u8],
+    bad: usize,
+) -> Result<FaultBackend> {
+    let written = FaultBackend::new();
+    let log = Log::open_on(written.clone(), Options::new().clock(Clock::NONE))?;
+    log.append("a")?;
+    log.append("b")?;
+    log.append(&vec![7; value_bytes])?;
+    log.close()?;
+    let mut store = [&written.get("0.store").unwrap(), after].concat();
+    store.resize(200_000, 0);
+    let mut index = written.get("0.index").unwrap()[..12 * confirmed].to_vec();
+    index.resize(1200, 0);
+    let disk = FaultBackend::new();
+    for (name, bytes) in [("0.store", store), ("0.index", index)] {
+        let file = disk.open(name, Access::Create).unwrap();
+        file.write_at(&bytes, 0).and_then(|()| file.sync()).unwrap();
+    }
+    disk.sync_directory().unwrap();
+    disk.fail_reads("0.store", bad..bad + 1);
+    Ok(disk)
+}
+
+#[test]
+fn a_bad_sector_in_preallocated_space_costs_no_record() -> Result<()> {
+    // A killed append leaves a frame without its length, or without its checksum.
+    let unfinished = [
+        &b""[..],
+        b"\0\0\0\0\0\0\0\0\x0a\x01c",
+        b"\0\0\0\0\0\0\0\x0e\x0a\x01c\x10\x03",
+    ];
+    for after in unfinished {
+        for (confirmed, bad) in [(3, 4096), (3, 65_536), (3, 199_999), (2, 4096), (0, 70_000)] {
+            let what = format!("{after:?}, {confirmed} confirmed, bad at {bad}");
+            let killed = || killed_with_bad_sector(1, confirmed, after, bad);
+            let reader = Log::open_read_only_on(killed()?, options())?;
+            assert_eq!(reader.next_offset(), Offset(3), "{what}");
+            assert!(reader.verify()?.is_sound(), "{what}");
+            assert_eq!(
+                Log::plan_repair_on(killed()?, options())?.offsets_lost(),
+                0,
+                "{what}"
+            );
+            let repaired = killed()?;
+            let repair = Log::repair_on(repaired.clone(), options())?;
+            assert_eq!(repair.offsets_lost(), 0, "{what}");
+            assert_eq!(repair.is_empty(), after.is_empty(), "{what}");
+            for disk in [repaired, killed()?] {
+                let log = Log::open_on(disk, options())?;
+                assert_eq!(log.append("next")?, Offset(3), "{what}");
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A power cut can take the index entries of synced records, so a sector right after the records may hold more of them.
+#[test]
+fn a_bad_sector_that_may_hide_an_unconfirmed_record_is_damage() -> Result<()> {
+    let store = killed_with_bad_sector(4000, 3, b"", 0)?
+        .get("0.store")
+        .unwrap();
+    let end = store.iter().rposition(|&byte| byte != 0).unwrap() + 1;
+    // The sector begins within the last record, or within the length of the next one.
+    for records_end in 4089..4100 {
+        let disk = killed_with_bad_sector(4000 + records_end - end, 2, b"", 4096)?;
+        assert_eq!(
+            Log::repair_on(disk, options())?.offsets_lost(),
+            1,
+            "{records_end}"
+        );
+    }
+    Ok(())
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::{
     error::BoxedError,
     format::LENGTH_BYTES,
     memory,
-    storage::{BackendFile, zeros},
+    storage::{BackendFile, unreadable::BLOCK_BYTES, zeros},
     store::StoreFile,
 };
 
@@ -117,4 +117,29 @@ pub(crate) fn zeros_from<F: BackendFile>(store: &StoreFile<F>) -> Result<u64, Bo
         end = start;
     }
     Ok(end)
+}
+
+/// Returns whether there are only zeros from `position` on, where a frame would begin. Bad sectors after that frame's
+/// length do not count: no frame was completed there, so no later one was synced.
+pub(crate) fn is_prepared_from<F: BackendFile>(
+    store: &StoreFile<F>,
+    mut position: u64,
+) -> Result<bool, BoxedError> {
+    let after_length = position.saturating_add(LENGTH_BYTES as u64);
+    let room = usize::try_from(store.len().saturating_sub(position)).unwrap_or(usize::MAX);
+    let mut chunk = memory::zeroed(room.min(WINDOW_BYTES))?;
+    loop {
+        let read = store.read_at(&mut chunk, position)?;
+        if read == 0 {
+            return Ok(true);
+        }
+        let zero_bytes = zeros::head(&chunk[..read]);
+        position += zero_bytes as u64;
+        if zero_bytes < read {
+            if position < after_length || !store.has_unreadable(position..position + 1) {
+                return Ok(false);
+            }
+            position = (position + 1).next_multiple_of(BLOCK_BYTES);
+        }
+    }
 }
