@@ -133,7 +133,10 @@ impl<R: Read> Zstd<R> {
                 ..
             })) => {
                 let mut skipped = (&mut self.source).take(length.into());
-                io::copy(&mut skipped, &mut io::sink()).map(drop)
+                match io::copy(&mut skipped, &mut io::sink())? == u64::from(length) {
+                    true => Ok(()),
+                    false => Err(io::Error::other("the zstd data is cut short")),
+                }
             }
             begun => begun.map_err(io::Error::other),
         }
@@ -283,6 +286,15 @@ mod tests {
             .unwrap()
             .read_to_end(&mut Vec::new());
         assert!(read.unwrap_err().to_string().contains("checksum"));
+    }
+
+    /// pzstd writes a skippable frame before each frame.
+    #[test]
+    fn a_file_that_ends_within_a_skippable_frame_is_an_error() {
+        let zstd = hex("28b52ffd04582100006f6e650adf166809502a4d180200000061");
+        let mut decoded = Coding::Zstd.decode(std::io::Cursor::new(zstd)).unwrap();
+        let read = decoded.read_to_end(&mut Vec::new());
+        assert!(read.unwrap_err().to_string().contains("cut short"));
     }
 
     #[test]

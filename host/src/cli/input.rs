@@ -322,7 +322,7 @@ impl Records {
 
     /// Makes a record of the bytes after the last delimiter, if there are any. Call this at the end of the input.
     pub(crate) fn finish(&mut self) {
-        if self.unfinished_bytes() > 0 {
+        if !self.unfinished().is_empty() {
             self.ends.push(self.bytes.len());
         }
     }
@@ -344,9 +344,9 @@ impl Records {
         self.start(self.ends.len())
     }
 
-    /// Returns the size of the unfinished last record, in bytes.
-    pub(crate) fn unfinished_bytes(&self) -> usize {
-        self.bytes.len() - self.whole_bytes()
+    /// Returns the bytes after the last delimiter.
+    pub(crate) fn unfinished(&self) -> &[u8] {
+        &self.bytes[self.whole_bytes()..]
     }
 
     /// Removes the first `records` whole records.
@@ -400,7 +400,10 @@ mod tests {
         records.take(b"thr");
         records.drop_first(1);
         assert_eq!(records.whole().collect::<Vec<_>>(), [b"two"]);
-        assert_eq!((records.whole_bytes(), records.unfinished_bytes()), (3, 3));
+        assert_eq!(
+            (records.whole_bytes(), records.unfinished()),
+            (3, &b"thr"[..])
+        );
         records.drop_first(1);
         records.take(b"ee\n");
         assert_eq!(records.whole().collect::<Vec<_>>(), [b"three"]);

@@ -7,7 +7,7 @@ use proglog::{Compaction, Durability, Log, NewRecord, Offset, Options};
 use crate::program::{NewLog, files, flip_a_bit, on_both_engines, run, stderr};
 
 on_both_engines!(
-    a_half_written_line_is_left_for_the_next_run,
+    a_half_written_line_fails_and_is_left_for_the_next_run,
     the_last_line_is_taken_if_that_is_said,
     lines_of_another_file_are_refused,
     a_forgotten_producer_is_found,
@@ -69,21 +69,33 @@ fn values(log: &NewLog) -> Vec<String> {
     values.collect()
 }
 
-fn a_half_written_line_is_left_for_the_next_run(engine: &str) {
+fn a_half_written_line_fails_and_is_left_for_the_next_run(engine: &str) {
     for (end, args, last) in [
-        ("\n", &[][..], "line does not end with a newline"),
-        ("\0", &["--null"], "record does not end with a NUL byte"),
+        (
+            "\n",
+            &[][..],
+            "line 2 of the input does not end with a newline",
+        ),
+        (
+            "\0",
+            &["--null"],
+            "record 2 of the input does not end with a NUL byte",
+        ),
     ] {
         let log = NewLog::new(engine);
         let lines = |text: &str| text.replace('\n', end).into_bytes();
-        let (summary, told) = appended(&log, args, &lines("order 1\norder 2 paid 15"));
-        assert_eq!(summary, "appended 0..=0 (1 record) to a new log\n");
-        assert_eq!(
-            told,
-            format!(
-                "proglog: the last {last} and was left for the next run; --unfinished-line appends it\n"
-            )
-        );
+        let output = append(&log, args, &lines("order 1\norder 2 paid 15"));
+        assert_eq!(output.status.code(), Some(4));
+        assert_eq!(output.stdout, b"appended 0..=0 (1 record) to a new log\n");
+        for told in [
+            stderr(&output),
+            refused(&log, args, &lines("order 1\norder 2 paid 15")),
+        ] {
+            assert!(
+                told.contains(last) && told.contains("--unfinished-line"),
+                "{told}"
+            );
+        }
         let whole = lines("order 1\norder 2 paid 1500\norder 3\n");
         let (summary, _) = appended(&log, args, &whole);
         assert_eq!(summary, "appended 1..=2 (2 records)\n");
@@ -99,6 +111,8 @@ fn the_last_line_is_taken_if_that_is_said(engine: &str) {
             "1\n"
         );
     }
+    // The log has the whole input, so the option is not needed again.
+    assert_eq!(appended(&log, &[], b"a\nb").0, "appended nothing\n");
     assert_eq!(values(&log), ["a", "b"]);
     // Without a producer, the last line is appended even if it lacks a newline.
     assert_eq!(log.append(&[], b"c"), "appended 2..=2 (1 record)\n");
@@ -210,6 +224,15 @@ fn lines_that_the_log_never_had_are_refused(engine: &str) {
          use --producer-sequence 51\n"
     );
     refused(&log, &["--producer-sequence", "20"], b"x\n");
+    // A later line is no proof either, because this log has never removed a record.
+    let told = refused(&log, &["--producer-sequence", "49"], b"y\nz\nnew\n");
+    assert!(
+        told.contains("line 1 of the input is not in the log"),
+        "{told}"
+    );
+    let log = NewLog::new(engine);
+    appended(&log, &["--producer-sequence", "1"], b"b\n");
+    refused(&log, &[], b"a\nb\nc\n");
 }
 
 fn damage_elsewhere_does_not_matter(engine: &str) {

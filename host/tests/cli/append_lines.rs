@@ -212,3 +212,47 @@ fn no_verb_reads_the_files_that_it_writes() {
     append.stdout(File::options().append(true).open(&file).unwrap());
     refuses(append, &file);
 }
+
+#[test]
+fn a_file_whose_lines_end_with_cr_alone_is_refused() {
+    let log = NewLog::new("native");
+    let (clean, mac) = (log.path().join("clean"), log.path().join("mac"));
+    fs::write(&clean, "first").unwrap();
+    for (text, limit) in [
+        (&b"name,city\rAnn,Oslo\r"[..], "1K"),
+        (b"name,city\rZo\x91,Oslo", "1K"),
+        (&b"name,city\r".repeat(100), "100"),
+    ] {
+        fs::write(&mac, text).unwrap();
+        let append = log.verb("append", &[&clean, &mac, &"--record-bytes-max", &limit]);
+        let (exit, told) = failed(append, b"");
+        assert!(
+            exit == 4 && told.contains("mac end with CR alone"),
+            "{told}"
+        );
+    }
+    assert_eq!(values(&log.dir), "first|first|first|");
+
+    let site = Site::new("native", &[]);
+    site.create("s", &[], "");
+    let append = || proglog("native", "append", &[&site.url("s")]);
+    let (exit, told) = failed(append(), b"1\r2\r");
+    assert!(exit == 4 && told.contains("CR alone"), "{told}");
+    printed(append(), b"[1,\r2]");
+    assert_eq!(values(&site.url("s")), "[1,\r2]|");
+}
+
+#[test]
+fn a_cr_within_a_line_is_kept() {
+    for (args, input, stored) in [
+        (&[][..], "10%\r100%\n", "10%\r100%|"),
+        (&[], "copying\n10%\r20%\r", "copying|10%\r20%\r|"),
+        (&[], "one line\r", "one line\r|"),
+        (&[], "\u{1}binary\rvalue", "\u{1}binary\rvalue|"),
+        (&["--null"], "a\rb", "a\rb|"),
+    ] {
+        let log = NewLog::new("native");
+        log.append(args, input.as_bytes());
+        assert_eq!(values(&log.dir), stored);
+    }
+}

@@ -18,7 +18,7 @@ use crate::cli::{
     output::{note, progress::Progress},
     signals::Stopped,
     target::Target,
-    text::{count, preview},
+    text::{count, is_text, preview},
 };
 
 /// How many characters of a line or value an error message shows.
@@ -134,6 +134,11 @@ impl<'a> Appender<'a> {
             self.taken += 1;
             passed += 1;
             match history.record(sequence)? {
+                // No record was removed, so the log never had the lines that were skipped before this one.
+                Some(_) if self.is_unmatched && history.is_complete => {
+                    return Err(self
+                        .not_in_log(self.passed_over, "is not in the log, which has later lines"));
+                }
                 Some(record) if record.value() == line || Some(record.value()) == value => {
                     last = Some(record.offset());
                     // Count all earlier lines as skipped too, even if their records were removed from the log.
@@ -188,8 +193,7 @@ impl<'a> Appender<'a> {
                 Piece::NextFile | Piece::End if self.stopped.has_ended_input() => {}
                 Piece::NextFile => {
                     self.finish_last()?;
-                    self.file_starts
-                        .push(self.taken + self.records.len() as u64);
+                    self.file_starts.push(self.lines());
                 }
                 Piece::End => {
                     // Use no producer id for a brief input, as from `echo`, because a log remembers only a limited number of
@@ -214,22 +218,61 @@ impl<'a> Appender<'a> {
         self.taken == 0 && self.pipe.as_ref().is_some_and(Pipe::is_brief)
     }
 
-    /// At the end of the input, turns a last line without a newline into a record. With `--producer-id`, leaves the
-    /// line for the next run instead, because it may be half written.
+    /// At the end of a file, turns a last line without a newline into a record. With `--producer-id`, fails instead
+    /// unless the log already has the line: it may be half written, and its record would then block the next run.
     fn finish_last(&mut self) -> Result<(), Failure> {
-        let is_left = self.append.producer_id.is_some() && !self.append.unfinished_line;
-        if is_left && self.records.unfinished_bytes() > 0 {
-            let (noun, end) = match self.append.null {
-                true => ("record", "NUL byte"),
-                false => ("line", "newline"),
+        self.check_line_ends()?;
+        let (line, before) = (self.records.unfinished(), self.lines());
+        if self.append.producer_id.is_some()
+            && !self.append.unfinished_line
+            && !line.is_empty()
+            && self.value_of(line, before).is_some()
+            && self.history.as_ref().map(|it| it.last.sequence)
+                < Some(self.append.sequence(before)?)
+        {
+            self.append_whole()?;
+            self.check_found()?;
+            let end = if self.append.null {
+                "NUL byte"
+            } else {
+                "newline"
             };
-            self.progress.note(&format!(
-                "the last {noun} does not end with a {end} and was left for the next run; --unfinished-line appends it"
-            ));
-            return Ok(());
+            let message = format!(
+                "{} does not end with a {end}, so it may be half written, and was not appended; run the command again \
+                 once it ends with one, or with --unfinished-line if it is complete",
+                self.place(before)
+            );
+            return Err(Failure::new("bad_input", message));
         }
         self.records.finish();
         self.append_if_full()
+    }
+
+    /// Returns how many whole lines were read so far.
+    fn lines(&self) -> u64 {
+        self.taken + self.records.len() as u64
+    }
+
+    /// Fails if the current file is text whose lines end with CR alone, because all of it would become one record. Call
+    /// this where the file ends, or its line is too long. A CR in a file that has a newline is a part of its line.
+    fn check_line_ends(&mut self) -> Result<(), Failure> {
+        let (line, before) = (self.records.unfinished(), self.lines());
+        let is_one_value = |value| self.is_json && check_json(value).is_ok();
+        if self.append.null
+            || self.file_starts.last() != Some(&before)
+            || !line.split_last().is_some_and(|it| it.1.contains(&b'\r'))
+            || !is_text(line)
+            || self.value_of(line, before).is_none_or(is_one_value)
+        {
+            return Ok(());
+        }
+        self.append_whole()?;
+        let name = name_of(self.append.files.get(self.file_starts.len() - 1));
+        let message = format!(
+            "the lines of {name} end with CR alone, and none of them was appended; `tr '\\r' '\\n'` converts them; if \
+             it is a single record, use --null"
+        );
+        Err(Failure::new("bad_input", message))
     }
 
     /// Fails if the most recently skipped lines are missing from the log although it has later records from the same
@@ -253,7 +296,8 @@ impl<'a> Appender<'a> {
                 self.append_if_full()?;
             }
             let limit = self.append.storage.sizes.record_bytes_max;
-            if self.records.unfinished_bytes() as u64 > limit {
+            if self.records.unfinished().len() as u64 > limit {
+                self.check_line_ends()?;
                 self.append_whole()?;
                 return Err(self.too_large(&format!(
                     "it has more than the {limit} bytes that --record-bytes-max allows; raise that limit, or split it"

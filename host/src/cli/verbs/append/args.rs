@@ -28,7 +28,7 @@ const FRAME_OVERHEAD_BYTES: u64 = 48;
 /// The directory is created if it is missing. Only the newline is removed from a line; an empty line becomes an empty
 /// record. Lines are appended in batches. Each batch is acknowledged before the next one is appended. After the first
 /// second, a line waits at most about 100 ms for its batch. For a stream of JSON, the space around a value and a byte-order mark are
-/// removed, and blank lines are skipped unless they delete a --key.
+/// removed, and blank lines are skipped unless they delete a --key. A text file whose lines end with CR alone is refused.
 ///
 /// While a pipe or a terminal is open, the command outlives restarts of its server, and appends each line once. Its
 /// records therefore get a producer, pipe-…. With --durability buffered, the command fails instead.
@@ -117,7 +117,7 @@ pub(crate) struct Append {
     pub(super) producer_sequence: u64,
     /// With --producer-id, append the last line even if it has no newline
     ///
-    /// By default such a line is left for the next run, because it may be half written.
+    /// By default such a line is not appended, because it may be half written, and the exit code is 4.
     #[arg(long)]
     pub(super) unfinished_line: bool,
     /// Append only if the first line gets this offset; otherwise exit with 6

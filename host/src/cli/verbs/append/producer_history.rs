@@ -14,6 +14,8 @@ pub(super) struct ProducerHistory<'a> {
     records: Peekable<SkipDamaged<'a>>,
     /// The producer's last record.
     pub(super) last: ProducerLast,
+    /// Whether no record is removed or damaged where the requested sequences could have been.
+    pub(super) is_complete: bool,
 }
 
 impl<'a> ProducerHistory<'a> {
@@ -32,7 +34,10 @@ impl<'a> ProducerHistory<'a> {
             return Ok(None);
         };
         let (id, mut start) = (log.stored_producer_id(id)?, last.offset);
+        // How many records the search has read, and the lowest of their offsets.
+        let (mut records, mut lowest, mut is_found) = (0, last.offset, false);
         search_back(log, last.offset.next(), stopped, |record| {
+            (records, lowest) = (records + 1, lowest.min(record.offset()));
             let Some(found) = sequence_of(record, &id) else {
                 return false;
             };
@@ -40,14 +45,20 @@ impl<'a> ProducerHistory<'a> {
             if record.offset() < start || found <= sequence {
                 start = record.offset();
             }
-            found <= sequence
+            is_found |= found <= sequence;
+            is_found
         })?;
+        let searched = last
+            .offset
+            .next()
+            .since(if is_found { lowest } else { Offset(0) });
         // `start` may be below the lowest offset, because the log remembers producers whose records were removed.
         let start = start.max(log.lowest_offset()?);
         Ok(Some(Self {
             id,
             records: SkipDamaged::new(log, start..last.offset.next()).peekable(),
             last,
+            is_complete: records == searched,
         }))
     }
 
