@@ -173,10 +173,7 @@ fn a_part_is_what_was_asked_for(engine: &str) {
     let offsets = |args: &[&str]| {
         let output = exported(&log, args);
         let lines = json_lines(&output.stdout);
-        let offsets: Vec<_> = lines
-            .iter()
-            .map(|l| l["offset"].as_u64().unwrap())
-            .collect();
+        let offsets: Vec<_> = lines.iter().filter_map(|l| l["offset"].as_u64()).collect();
         (offsets, stderr(&output))
     };
     assert_eq!(offsets(&["--to", "5"]).0, [5]);

@@ -13,6 +13,7 @@ on_both_engines!(
     an_export_that_is_cut_fails_the_import,
     each_export_says_where_it_ends,
     an_emptied_log_is_copied,
+    an_export_without_records_differs_from_a_failed_one,
     exports_in_a_row_are_one_input,
 );
 
@@ -121,7 +122,6 @@ fn each_export_says_where_it_ends(engine: &str) {
         let is_refused = args.contains(&"--skip-damaged");
         assert_eq!(exit, Some(if is_refused { 4 } else { 0 }), "{told}");
     }
-    assert_eq!(exported(&log, &["--from", "9"]).stdout, b"");
     let (exit, told) = piped(&log, &["--from", "9"], "copy");
     assert!(exit == Some(0) && told.contains("is empty"), "{told}");
 }
@@ -133,7 +133,7 @@ fn an_emptied_log_is_copied(engine: &str) {
     run(log.verb("truncate", &[&"--before", &"2"]), b"");
     let line = exported(&log, &[]).stdout;
     assert_eq!(line, b"{\"export_begin\":2,\"export_end\":2}\n");
-    assert_eq!(exported(&log, &["--format", "binary"]).stdout, b"");
+    assert_eq!(exported(&log, &["--format", "binary"]).stdout, line);
     let copy = log.path().join("copy");
     for args in [&[][..], &["--resume"], &["--append"]] {
         let mut import = proglog(engine, "import", &[&copy]);
@@ -145,6 +145,32 @@ fn an_emptied_log_is_copied(engine: &str) {
     assert_eq!(printed(append, b"c"), b"appended 2..=2 (1 record)\n");
     let output = run(proglog(engine, "import", &[&copy, &"--append"]), &line);
     assert_eq!(output.status.code(), Some(4), "{}", stderr(&output));
+}
+
+fn an_export_without_records_differs_from_a_failed_one(engine: &str) {
+    for format in ["ndjson", "binary"] {
+        let log = NewLog::new(engine);
+        let copy = log.path().join("copy");
+        let copied = |from: &str| {
+            let export = run(
+                log.verb("export", &[&"--format", &format, &"--from", &from]),
+                b"",
+            );
+            let import = proglog(
+                engine,
+                "import",
+                &[&copy, &"--format", &format, &"--append"],
+            );
+            run(import, &export.stdout).status.code()
+        };
+        assert_eq!((copied("0"), copy.exists()), (Some(4), false), "{format}");
+        log.append(&[], b"");
+        assert_eq!((copied("0"), copy.exists()), (Some(0), true), "{format}");
+        log.append(&[], b"a\nb\n");
+        // The second run finds no new records, and the third export fails.
+        assert_eq!(["0", "2", "3"].map(copied), [0, 0, 4].map(Some), "{format}");
+        assert_eq!(printed(proglog(engine, "tail", &[&copy]), b""), b"a\nb\n");
+    }
 }
 
 fn exports_in_a_row_are_one_input(engine: &str) {

@@ -344,7 +344,7 @@ fn an_import_of_gaps_goes_on(engine: &str) {
             let output = run(import.args(more).take(), input);
             output.status.code()
         };
-        let is_part = (1..lines.len()).contains(&stop);
+        let is_part = stop < lines.len();
         let exit = import(&["--cut-batch"], &lines[..stop].concat());
         assert_eq!(exit, Some(if is_part { 4 } else { 0 }));
         for _ in 0..2 {

@@ -281,11 +281,35 @@ fn nothing_makes_no_log(engine: &str) {
     let log = NewLog::new(engine);
     for input in [&b""[..], b"\n \n"] {
         let output = run(log.verb("import", &[]), input);
-        assert!(output.status.success() && output.stdout == b"imported nothing\n");
+        assert!(output.status.code() == Some(4) && output.stdout == b"imported nothing\n");
         assert!(stderr(&output).contains("the input is empty"));
         assert!(!log.dir.exists());
     }
     let (exit, told) = failed(log.verb("import", &[]), b"{");
     assert_eq!(exit, 4, "{told}");
     assert!(!log.dir.exists());
+}
+
+#[test]
+fn a_tar_archive_is_refused_as_one() {
+    let log = NewLog::new("native");
+    log.append(&[], b"paid\nsent\n");
+    let mut tar = std::process::Command::new("tar");
+    let archive = tar
+        .current_dir(&log.dir)
+        .args(["-cf", "-", "0.store", "0.index"])
+        .output();
+    let (file, copy) = (log.path().join("download"), log.path().join("copy"));
+    std::fs::write(&file, archive.unwrap().stdout).unwrap();
+    for format in ["ndjson", "binary"] {
+        let import = proglog("native", "import", &[&copy, &file, &"--format", &format]);
+        let (exit, told) = failed(import, b"");
+        assert!(exit == 4 && told.contains("tar archive"), "{told}");
+    }
+    let (_, told) = failed(proglog("native", "import", &[&copy]), b"SQLite format 3\0");
+    assert!(
+        told.contains("not text") && !told.contains("append"),
+        "{told}"
+    );
+    assert!(!copy.exists());
 }

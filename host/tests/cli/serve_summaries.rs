@@ -62,8 +62,14 @@ fn copies_of_a_stream_have_its_summary(engine: &str) {
             (summary(&site, name).as_deref(), &*site.read(name)),
             (Some("sum 3"), messages)
         );
-        let (_, said) = site.run("import", &[&file.with_extension("log"), &file]);
-        assert!(said.contains("summary was left out"), "{said}");
+        // A plain log cannot store the summary, which alone has the state of the first records.
+        let (code, said) = site.run("import", &[&file.with_extension("log"), &file]);
+        assert!(
+            code == 4 && said.contains("not the export's summary"),
+            "{said}"
+        );
+        let (code, said) = site.run("import", &[&site.beside("merged"), &file, &"--renumber"]);
+        assert!(code == 0 && said.contains("summary was left out"), "{said}");
         site.append("a", "3");
     }
     catch_up();

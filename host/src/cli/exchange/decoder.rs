@@ -8,6 +8,12 @@ use super::{
     item::{CopiedRecord, Format, Item},
     line::read_line,
 };
+use crate::cli::text::is_text;
+
+/// The beginning of the only line that a binary export can have. No frame begins like that.
+const EXPORT_BEGIN: &[u8] = b"{\"export_begin\":";
+/// The position of the word `ustar` in a tar archive.
+const TAR_MAGIC_POSITION: usize = 257;
 
 /// Splits the bytes of an export into records and gaps.
 #[derive(Default)]
@@ -58,10 +64,19 @@ impl Decoder {
 
     /// Returns the next item, or `None` if more input is needed or the input has ended.
     pub(crate) fn next(&mut self) -> Option<Result<Item, Rejection>> {
-        match self.format {
-            Format::Ndjson => self.next_of_lines().transpose(),
-            Format::Binary => self.next_frame(),
+        let (rest, is_first) = (&self.buffer[self.start..], self.number == 0);
+        let may_be_line = rest.starts_with(EXPORT_BEGIN) || EXPORT_BEGIN.starts_with(rest);
+        let item = match self.format {
+            Format::Binary if !may_be_line => self.next_frame(),
+            _ => self.next_of_lines().transpose(),
+        }?;
+        let magic = self.buffer.get(TAR_MAGIC_POSITION..);
+        if item.is_err() && is_first && magic.is_some_and(|it| it.starts_with(b"ustar")) {
+            let what = "it begins a tar archive; `tar -xf` unpacks the npm package's export into a log's directory, and \
+                        `proglog restore` reads the archive of a snapshot";
+            return Some(Err(Rejection::Malformed(what.to_owned())));
         }
+        Some(item)
     }
 
     fn next_of_lines(&mut self) -> Result<Option<Item>, Rejection> {
@@ -163,6 +178,7 @@ fn other_form(line: &[u8]) -> Option<&'static str> {
             .windows(3)
             .any(|it| it == b"}\r{")
             .then_some("its lines end with CR alone; `tr '\\r' '\\n'` converts them"),
+        line if !is_text(line) => Some("it is not text; give a file that `proglog export` wrote"),
         _ => Some(
             "it is not a JSON object; to add plain text lines, use `proglog append --decompress`",
         ),

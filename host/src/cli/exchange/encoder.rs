@@ -9,14 +9,15 @@ use serde::Serialize;
 use super::item::Format;
 use crate::cli::{offsets::Stretch, output::write_json};
 
-/// An export line that is not a record, written as a JSON object with one key. The binary format supports only `Gap`.
+/// An export line that is not a record, written as a JSON object with one key. The binary format has a frame for
+/// `Gap`, the same line for `ExportBegin`, and nothing for `Damaged`.
 #[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Marker {
     Gap(Gap),
     /// Damaged records were skipped here.
     Damaged(Stretch),
-    /// Marks the export of an empty log. Holds the log's next offset.
+    /// Marks an export without offsets. Holds the offset where it begins and ends.
     ExportBegin(Offset),
 }
 
@@ -42,7 +43,7 @@ impl Encoder {
         Self {
             format,
             end: Some(end),
-            effects,
+            effects: effects.filter(|_| format == Format::Ndjson),
             held: None,
         }
     }
@@ -56,9 +57,9 @@ impl Encoder {
 
     pub(crate) fn write_marker(&mut self, out: &mut impl Write, marker: Marker) -> io::Result<()> {
         match (self.format, marker) {
-            (Format::Ndjson, _) => self.write_line(out, &marker),
+            (Format::Ndjson, _) | (_, Marker::ExportBegin(_)) => self.write_line(out, &marker),
             (Format::Binary, Marker::Gap(gap)) => self.write_frame(out, &gap.to_frame()),
-            (Format::Binary, _) => Ok(()),
+            (Format::Binary, Marker::Damaged(_)) => Ok(()),
         }
     }
 

@@ -24,7 +24,7 @@ pub(crate) enum Item {
     Gap(Gap),
     /// Offsets whose records were damaged in the exported log.
     Damaged(Stretch),
-    /// The exported log was empty. Holds that log's next offset.
+    /// The export has no offsets. Holds the offset where it begins and ends.
     Empty(Offset),
 }
 

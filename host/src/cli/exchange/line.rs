@@ -28,8 +28,7 @@ pub(super) fn read_line(
         && line.damaged.is_none();
     let item = if is_end_alone {
         // A line with only `export_end` has no item: the export failed before its first record.
-        let begin = line.export_begin.filter(|&begin| begin > Offset(0));
-        begin.map(Item::Empty)
+        line.export_begin.map(Item::Empty)
     } else {
         Some(read_item(line)?)
     };

@@ -45,8 +45,8 @@ use crate::cli::{
 /// key to detect an export that failed or was cut short. A binary export that fails or is stopped ends within a frame,
 /// which an import rejects. FILE gets its name only when the export is complete.
 ///
-/// If the log is empty because its records were removed, the only line is {"export_begin":42,"export_end":42}, so that
-/// the copy continues at the same offset, 42. A binary export is empty in this case.
+/// If there is nothing to export, the output in both formats is a line like {"export_begin":42,"export_end":42}. An
+/// import thus knows that the export has not failed, and the copy continues at the same offset, 42.
 ///
 /// Records that are appended while the export runs are not included. If another process removes records before they are
 /// exported, the exit code is 3.
@@ -154,8 +154,8 @@ impl Export {
             verified: None,
         };
         exporter.note_cut_batch(from, lowest);
-        let done = match lowest == next && next > Offset(0) {
-            true => exporter.write_marker(Marker::ExportBegin(next)),
+        let done = match from == end {
+            true => exporter.write_marker(Marker::ExportBegin(end)),
             false => exporter.export(end),
         };
         let done = done.map(|()| exporter.signal().unwrap_or(ExitCode::SUCCESS));

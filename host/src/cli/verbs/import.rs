@@ -57,6 +57,7 @@ impl Import {
             is_json: None,
             is_new: false,
             is_later_export: false,
+            is_input_empty: true,
             expected: None,
             read_to: Offset(0),
             declared_end: Offset(0),
@@ -137,21 +138,23 @@ impl Importer<'_> {
 
     fn take(&mut self, item: Item) -> Result<(), Failure> {
         let (first, last) = match &item {
-            Item::Record(record) => (record.offset, record.offset),
-            Item::Gap(gap) => (gap.first, gap.last),
-            Item::Damaged(damaged) => (damaged.first, damaged.last),
-            Item::Empty(next) => (*next, Offset(next.0 - 1)),
+            Item::Record(record) => (record.offset, Some(record.offset)),
+            Item::Gap(gap) => (gap.first, Some(gap.last)),
+            Item::Damaged(damaged) => (damaged.first, Some(damaged.last)),
+            Item::Empty(next) => (*next, next.0.checked_sub(1).map(Offset)),
         };
-        if last == Offset(u64::MAX) {
+        if last == Some(Offset(u64::MAX)) {
             return Err(self.bad("no record can have the offset 18446744073709551615"));
         }
+        let end = last.map_or(Offset(0), Offset::next);
+        self.is_input_empty = false;
         if !self.decoder.declared_ends.is_empty() {
             self.begin_exports(Some(first))?;
         } else if let Some((missing, _)) = &mut self.unfinished
             && (first != self.read_to || first >= self.declared_end)
         {
             // The item does not continue the current export, so it belongs to an earlier one.
-            *missing = missing.saturating_sub(last.next().since(first));
+            *missing = missing.saturating_sub(end.since(first));
             self.unfinished.take_if(|it| it.0 == 0);
             return self.take_renumbered(item);
         } else if self.import.renumber && self.declared_end == Offset(0) && first < self.read_to {
@@ -160,7 +163,7 @@ impl Importer<'_> {
             self.forget_sequences();
         }
         let missing = self.read_to..first.min(self.declared_end);
-        self.read_to = self.read_to.max(last.next());
+        self.read_to = self.read_to.max(end);
         if self.import.renumber {
             if missing.start > Offset(0) && !missing.is_empty() {
                 let missing = Stretch::of(missing);
@@ -170,7 +173,10 @@ impl Importer<'_> {
             }
             return self.take_renumbered(item);
         }
-        if last.0 > WASM_OFFSET_LAST && self.target.engine_name() == "wasm" {
+        if let Some(last) = last
+            && last.0 > WASM_OFFSET_LAST
+            && self.target.engine_name() == "wasm"
+        {
             let what = format!(
                 "has the offset {last}, but the wasm engine supports offsets up to {WASM_OFFSET_LAST}; use --engine native"
             );
@@ -190,10 +196,10 @@ impl Importer<'_> {
         match item {
             Item::Record(record) => self.take_record(record),
             Item::Gap(gap) => self.take_gap(gap),
-            Item::Damaged(_) => self.leave_out(first, last.next()),
+            Item::Damaged(_) => self.leave_out(first, end),
             Item::Empty(next) => self.take_empty(next),
         }?;
-        self.expected = Some(last.next());
+        self.expected = Some(end);
         Ok(())
     }
 
@@ -306,14 +312,16 @@ impl Importer<'_> {
         self.widen_gap(Gap::of(gap.first.max(self.next)..=gap.last, gap.cause))
     }
 
-    /// Handles the export of an empty log: the target log continues at the same offset.
+    /// Handles an export without offsets: the target log continues at the same offset.
     fn take_empty(&mut self, next: Offset) -> Result<(), Failure> {
         self.append_batch(Cut::No)?;
         self.end_gap()?;
         self.create_log()?;
-        self.progress.note(&format!(
-            "the exported log was empty; the next record will be {next}"
-        ));
+        if next == self.next {
+            self.progress.note(&format!(
+                "the export is empty; the next record will be {next}"
+            ));
+        }
         Ok(())
     }
 
@@ -487,13 +495,8 @@ impl Importer<'_> {
             let json = serde_json::json!(effects).to_string();
             is_kept = self.target.import_effects(&**log, &json)?;
         }
-        if !(is_kept && self.target.is_stream())
-            && effects.iter().any(|it| it.get("summary").is_some())
-        {
-            note(
-                "the export's summary was left out; to keep it, import to a stream, without --renumber",
-            );
-        }
+        let lacks_summary = !(is_kept && self.target.is_stream())
+            && effects.iter().any(|it| it.get("summary").is_some());
         let has_record = |at| (self.log.iter()).any(|log| log.read(Offset(at)).is_ok());
         let is_forgotten = |it: &serde_json::Value| {
             it.get("producer").is_some()
@@ -517,12 +520,31 @@ impl Importer<'_> {
         }
         self.check_end("the input")
             .map_err(|it| self.with_advice(it))?;
-        if self.read_to == Offset(0) {
+        if self.is_input_empty {
+            let message = "the input is empty, so the export has probably failed; even the export of an empty log has \
+                           a line; export again";
+            return Err(Failure::new("bad_input", message));
+        }
+        if lacks_summary && is_adopted && self.lacks_first_records()? {
+            let message = "the records were imported, but not the export's summary, which is the only copy of the earlier \
+                           records' state; import to a stream, or leave the summary out with \
+                           `jq -c 'del(.removed_effects)'`";
+            return Err(Failure::new("bad_input", message));
+        } else if lacks_summary {
             note(
-                "the input is empty; if you expected records, check whether the export has failed",
+                "the export's summary was left out; to keep it, import to a stream, without --renumber",
             );
         }
         Ok(())
+    }
+
+    /// Returns whether the log begins after offset 0, or has skipped it.
+    fn lacks_first_records(&self) -> Result<bool, Failure> {
+        let Some(log) = self.log.as_ref().filter(|_| self.next > Offset(0)) else {
+            return Ok(false);
+        };
+        let is_skipped = |gap: Gap| gap.cause == GapCause::Skipped;
+        Ok(log.lowest_offset()? > Offset(0) || log.locate(Offset(0))?.gap.is_some_and(is_skipped))
     }
 
     /// Fails if a log that others can change no longer reaches the last imported offset. Returns its next offset.

@@ -29,6 +29,8 @@ pub(super) struct Importer<'a> {
     pub(super) is_new: bool,
     /// With `--renumber`, whether the input had records of another export before the current one.
     pub(super) is_later_export: bool,
+    /// Whether the input had no item so far.
+    pub(super) is_input_empty: bool,
     /// The offset after the last item of the input. `None` before the first item.
     pub(super) expected: Option<Offset>,
     /// The offset after the highest item of the current export, before renumbering.
