@@ -191,10 +191,6 @@ pub trait Backend: fmt::Debug {
     /// nothing any more, but it may still read, and open files with [`Access::Read`].
     fn release(&self) {}
 
-    /// Replaces [`Backend::release`] in a forked child that has not written. It must not release the parent's lock.
-    #[doc(hidden)]
-    fn leave(&self) {}
-
     /// Removes the directory itself if it is empty. If it is not, nothing happens, and that is not an error.
     ///
     /// # Errors

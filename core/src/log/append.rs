@@ -76,7 +76,7 @@ impl<B: Backend> Log<B> {
         options: impl Into<AppendOptions>,
     ) -> Result<Offset> {
         // Earlier async appends go first. Do this before `into`, or the compiler forgets which fields are empty.
-        self.shared.append_queued_async();
+        self.shared.append_queued_async()?;
         let record = record.into();
         Ok(self.shared.appender.append(&record, options.into())?)
     }
@@ -136,7 +136,7 @@ impl<B: Backend> Log<B> {
         options: impl Into<AppendOptions>,
     ) -> Result<Range<Offset>> {
         let records: Vec<NewRecord<'a>> = records.into_iter().map(Into::into).collect();
-        self.shared.append_queued_async();
+        self.shared.append_queued_async()?;
         Ok(self
             .shared
             .appender
@@ -164,7 +164,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn sync(&self) -> Result<()> {
-        self.shared.finish_queued_async();
+        self.shared.finish_queued_async()?;
         Ok(self.shared.appender.sync()?)
     }
 
@@ -191,7 +191,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn producer_last(&self, id: impl AsRef<[u8]>) -> Result<Option<ProducerLast>> {
-        self.shared.finish_queued_async();
+        self.shared.finish_queued_async()?;
         Ok(self.shared.appender.producer_last(id.as_ref())?)
     }
 
@@ -229,7 +229,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn reserve(&self, bytes: u64) -> Result<()> {
-        self.shared.finish_queued_async();
+        self.shared.finish_queued_async()?;
         Ok(self.shared.appender.reserve(bytes)?)
     }
 }

@@ -11,7 +11,7 @@ use std::{
 use super::shared::awaited::queue::{AppendQueue, Outcome, Queued, poll_outcome};
 #[cfg(doc)]
 use crate::Error;
-use crate::{AppendOptions, Backend, Log, NewRecord, Offset, Result};
+use crate::{AppendOptions, Backend, Log, NewRecord, Offset, Result, sync::process::OwningProcess};
 
 /// # Appending from async code
 impl<B: Backend> Log<B> {
@@ -56,6 +56,7 @@ impl<B: Backend> Log<B> {
                 AppendOptions::new(),
             ),
             output: |offsets| offsets.start,
+            process: self.shared.awaited.queue.process,
         }
     }
 
@@ -92,6 +93,7 @@ impl<B: Backend> Log<B> {
                 .awaited
                 .submit(&self.shared.appender, &records, options.into()),
             output: |offsets| offsets,
+            process: self.shared.awaited.queue.process,
         }
     }
 
@@ -123,6 +125,8 @@ impl<B: Backend> Log<B> {
 pub struct Appending<T> {
     outcome: Arc<Outcome>,
     output: fn(Range<Offset>) -> T,
+    /// The process that has opened the log. In any other, no thread will end the append.
+    process: OwningProcess,
 }
 
 impl<P> AppendQueue<P> {
@@ -133,9 +137,15 @@ impl<P> AppendQueue<P> {
         options: AppendOptions,
         output: fn(Range<Offset>) -> T,
     ) -> Appending<T> {
-        let outcome = Arc::default();
-        self.push(Queued::new(records, options, &outcome));
-        Appending { outcome, output }
+        let (outcome, process) = (Arc::default(), self.process);
+        if process.is_current() {
+            self.push(Queued::new(records, options, &outcome));
+        }
+        Appending {
+            outcome,
+            output,
+            process,
+        }
     }
 }
 
@@ -149,6 +159,7 @@ impl<T> Future for Appending<T> {
     type Output = Result<T>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<T>> {
+        self.process.check()?;
         poll_outcome(&self.outcome, context).map_ok(self.output)
     }
 }

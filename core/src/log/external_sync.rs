@@ -21,7 +21,7 @@ impl<B: Backend> Log<B> {
         records: &[NewRecord<'_>],
         options: AppendOptions,
     ) -> Result<Range<Offset>> {
-        self.shared.append_queued_async();
+        self.shared.append_queued_async()?;
         let appender = &self.shared.appender;
         Ok(appender
             .begin_append(records, options, BATCHES_MAX)?
@@ -34,7 +34,7 @@ impl<B: Backend> Log<B> {
         records: &[NewRecord<'_>],
         options: AppendOptions,
     ) -> Result<Range<Offset>> {
-        self.shared.append_queued_async();
+        self.shared.append_queued_async()?;
         let appender = &self.shared.appender;
         let pending = appender.begin_append(records, options, AWAITED_BATCHES_MAX)?;
         Ok(pending.offsets())
@@ -42,7 +42,7 @@ impl<B: Backend> Log<B> {
 
     /// Like [`Log::append_deferred`], for [`Log::append_verbatim`]. Returns whether the drafts were appended.
     pub fn append_verbatim_deferred(&self, drafts: &[u8], options: AppendOptions) -> Result<bool> {
-        self.shared.append_queued_async();
+        self.shared.append_queued_async()?;
         let appender = &self.shared.appender;
         Ok(appender.begin_verbatim(drafts, options)?.is_some())
     }
@@ -50,6 +50,7 @@ impl<B: Backend> Log<B> {
     /// Takes the steps of [`Log::sync`] that precede the sync of the active store, which the caller must then make.
     /// Returns `None` if all records are durable.
     pub fn begin_external_sync(&self) -> Result<Option<ExternalSync<B>>> {
+        self.shared.status.check_owner()?;
         let begun = self.shared.commit.begin_external_sync()?;
         if begun.is_none() {
             self.sync()?;
@@ -60,6 +61,7 @@ impl<B: Backend> Log<B> {
     /// Takes the remaining steps of [`Log::sync`], for the records that were appended before `sync` began. `outcome` is
     /// the result of syncing the store. An error poisons the log.
     pub fn end_external_sync(&self, sync: ExternalSync<B>, outcome: io::Result<()>) -> Result<()> {
+        self.shared.status.check_owner()?;
         match self.shared.commit.end_external_sync(sync, outcome)? {
             Some(completed) => Ok(self.shared.scheduler.preallocate_after(&completed)?),
             None => self.sync(),

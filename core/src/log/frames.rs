@@ -36,7 +36,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn append_frames(&self, frames: Frames) -> Result<()> {
-        self.shared.finish_queued_async();
+        self.shared.finish_queued_async()?;
         self.shared.status.check_writable()?;
         let frames = frames.checked_from(self.next_offset())?;
         let mut rest = frames.as_slice();
@@ -126,7 +126,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()> {
-        self.shared.finish_queued_async();
+        self.shared.finish_queued_async()?;
         Ok(self.shared.appender.skip_to(next, cause)?)
     }
 
@@ -191,7 +191,7 @@ impl<B: Backend> Log<B> {
         drafts: &[u8],
         options: impl Into<AppendOptions>,
     ) -> Result<Option<Range<Offset>>> {
-        self.shared.append_queued_async();
+        self.shared.append_queued_async()?;
         let appender = &self.shared.appender;
         let pending = appender.begin_verbatim(drafts, options.into())?;
         Ok(pending.map(|it| appender.finish_append(it)).transpose()?)
@@ -234,6 +234,7 @@ impl<B: Backend> Log<B> {
     /// wasm: each poll runs one step.
     #[doc(hidden)]
     pub async fn find_producers_in_steps(&self) -> Result<(), Error> {
+        self.shared.status.check_owner()?;
         Ok(self.shared.producers.load().await?)
     }
 }

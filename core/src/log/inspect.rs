@@ -155,6 +155,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn check_poisoned(&self) -> Result<()> {
+        self.shared.status.check_owner()?;
         // Notice an append that has panicked. Shuttle's mutex cannot be asked.
         #[cfg(not(all(test, shuttle)))]
         self.shared.writer.detect_panic();

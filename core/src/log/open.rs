@@ -25,10 +25,10 @@ impl Log<FsBackend> {
     ///
     /// A relative path is resolved once, so the process may change its working directory afterwards.
     ///
-    /// After a `fork`, only one of the two processes may change the log. A child that closes or drops the log leaves its
-    /// files and its lock alone, unless it has appended or removed records. If the child takes over, as a daemon does,
-    /// [sync](Log::sync) first, fork while no other thread uses the log, and let the parent exit without closing or
-    /// dropping it.
+    /// A writable log belongs to the process that opened it. In a forked child, its reads, changes and syncs fail with
+    /// [`Error::InvalidArgument`], and closing or dropping it changes no file. The child does not hold the directory's
+    /// lock, and can open the log again once the parent has closed it or exited. Within a second of the fork, that call
+    /// waits for the parent, so a daemon need not.
     ///
     /// A log that was closed opens without a scan. After an unclean stop, opening may have to scan the last segment,
     /// and the segments before it that were not sealed yet.
@@ -110,6 +110,7 @@ impl Log<FsBackend> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn open_files(files: FsBackend, options: Options) -> Result<Self> {
+        files.check_owner()?;
         let log = Self::open_on(files, options)?;
         #[cfg(not(target_family = "wasm"))]
         if !log.is_read_only() {
@@ -171,8 +172,8 @@ impl<B: Backend> Log<B> {
     /// Closes the log, for all its clones. When this returns, every record is on stable storage, and the next open needs
     /// no scan. [Subscriptions](Subscription) end after they have returned the remaining records.
     ///
-    /// Shipping ends after the delivery under way, for which the call does not wait. In a forked child that has not
-    /// appended or removed records, the call writes and syncs nothing.
+    /// Shipping ends after the delivery under way, for which the call does not wait. In a forked child, the call writes
+    /// and syncs nothing: see `Log::open`.
     ///
     /// The call waits for a running removal, compaction or redaction. Other clones can still read, but their changes fail with
     /// [`Error::Closed`]. To close a log that you have only a reference or an `Arc` to, call `Log::clone(&log).close()`.

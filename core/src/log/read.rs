@@ -145,6 +145,7 @@ impl<B: Backend> Log<B> {
     /// [`Error::Io`] if the directory is missing or cannot be read, or if the writer kept changing the files for about
     /// a quarter of a second. The log then stays as it was.
     pub fn refresh(&self) -> Result<()> {
+        self.shared.status.check_owner()?;
         if !self.shared.status.is_read_only() {
             return Ok(());
         }

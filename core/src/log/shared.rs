@@ -179,28 +179,34 @@ impl<B: Backend> Shared<B> {
 
     /// Appends the queued [awaited appends](crate::Log::append_async), so that the caller's append does not overtake
     /// them. Does not wait for their sync. Call it without any lock of the log.
+    ///
+    /// Every change begins with this or with [`Shared::finish_queued_async`], so both fail if the log is inherited.
     #[inline(always)]
-    pub(super) fn append_queued_async(&self) {
+    pub(super) fn append_queued_async(&self) -> Result<(), BoxedError> {
+        self.status.check_owner()?;
         #[cfg(not(target_family = "wasm"))]
         if self.awaited.queue.bytes() != 0 {
             self.awaited.queue.append_queued(&self.appender);
         }
+        Ok(())
     }
 
     /// Like [`Shared::append_queued_async`], but also syncs these appends and completes their futures.
-    pub(super) fn finish_queued_async(&self) {
+    pub(super) fn finish_queued_async(&self) -> Result<(), BoxedError> {
+        self.status.check_owner()?;
         #[cfg(not(target_family = "wasm"))]
         self.awaited.queue.finish(&self.appender);
+        Ok(())
     }
 
     /// Seals the last segment and releases the directory for another writer. Reads may continue.
     pub(super) fn close(&self) -> Result<(), BoxedError> {
         // A forked child must not trim or unlock its parent's files, nor wait for the threads that the fork has lost.
-        if self.status.is_read_only() || !self.status.owner().is_current() {
+        if self.status.is_inherited() {
+            return Ok(());
+        }
+        if self.status.is_read_only() {
             self.status.begin_close();
-            if !self.status.is_read_only() {
-                self.directory.backend().leave();
-            }
             self.status.finish_close();
             return Ok(());
         }
@@ -211,6 +217,7 @@ impl<B: Backend> Shared<B> {
 
     /// Closes the log, and removes its files.
     pub(super) fn remove(&self) -> Result<(), BoxedError> {
+        self.status.check_owner()?;
         self.status.check_writable()?;
         self.writer.set_retention_due(false);
         let removed = self.close_with(|_, _| self.remove_all());
@@ -227,7 +234,8 @@ impl<B: Backend> Shared<B> {
         drop(self.rewriter.lock());
         self.scheduler.stop();
         // Appends are left if this is the sealer's own thread, or if another thread is stopping it.
-        self.finish_queued_async();
+        #[cfg(not(target_family = "wasm"))]
+        self.awaited.queue.finish(&self.appender);
         if self.retainer.is_due() {
             // Sync first, so that a failed removal loses no record. An error matters only if it poisons the log.
             let synced = (self.writer.next_to_sync()).and_then(|next| self.commit.sync_to(next));

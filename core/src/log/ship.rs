@@ -147,6 +147,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn undelivered(&self) -> Result<u64> {
+        self.shared.status.check_owner()?;
         let lowest = self.lowest_offset();
         let cursor = self.shared.outbox.cursor()?.unwrap_or(lowest);
         Ok(self.next_offset().0.saturating_sub(cursor.max(lowest).0))
@@ -173,6 +174,7 @@ struct Pending {
 impl<'a, B: Backend> Shipping<'a, B> {
     fn begin(log: &'a Log<B>) -> Result<Self> {
         let shared = &log.shared;
+        shared.status.check_owner()?;
         let turn = shared.outbox.begin_shipping()?;
         let is_mapped = shared.writer.lock()?.active().is_mapped();
         // A sync frees prepared space by itself, unless that space is mapped.

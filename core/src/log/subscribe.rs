@@ -137,7 +137,7 @@ impl<B: Backend> Log<B> {
             shared: Arc::clone(&self.shared),
             next: from,
             chunk: None,
-            truncation: self.shared.subscribers.watch_truncations(),
+            truncation: self.shared.status.watch_truncations(),
             ended: false,
             truncated_to: None,
             #[cfg(not(target_family = "wasm"))]
@@ -199,6 +199,9 @@ impl<B: Backend> Subscription<B> {
     fn next_from_log(&mut self) -> Result<Next> {
         if self.ended {
             return Ok(Next::Ended);
+        }
+        if let Err(e) = self.shared.status.check_owner() {
+            return self.end_with(e.into());
         }
         if let Some(chunk) = &mut self.chunk {
             let after = chunk.after_gaps(self.next);

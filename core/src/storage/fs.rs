@@ -7,12 +7,14 @@ pub(crate) mod server_directory;
     allow(unreachable_pub, reason = "only native programs use it")
 )]
 pub mod system;
+#[cfg(unix)]
+mod writer_lock;
 
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Read},
     path::{Path, PathBuf},
-    sync::{Mutex, OnceLock, PoisonError},
+    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
 pub use lock::DirectoryLock;
@@ -20,11 +22,15 @@ pub use lock::DirectoryLock;
 pub use server_directory::CopyOwner;
 pub use server_directory::JournalOwner;
 
+#[cfg(not(unix))]
+use self::lock::DirectoryLock as WriterLock;
+#[cfg(unix)]
+use self::writer_lock::WriterLock;
 use super::{
     Access, Backend, BackendFile,
     replace::{replace_by_cut_copy, write_cut_copy},
 };
-use crate::{Error, Limitation, Result, file_names};
+use crate::{Error, Limitation, Result, file_names, sync::process::OwningProcess};
 #[cfg(unix)]
 use crate::{Tail, Views};
 
@@ -36,7 +42,7 @@ static KEEPS_WORKING_DIRECTORY: std::sync::atomic::AtomicBool =
 ///
 /// If it is open for writing, it holds the directory's [`DirectoryLock`]. Under WASI the host must take that lock. The
 /// directory is synced if the host allows that; otherwise the host must do that too, and [`Limitation::DirectorySync`]
-/// is reported.
+/// is reported. A forked child does not share that lock, and cannot write through the backend or its files.
 ///
 /// On Unix, new files get the owner, group and mode of the log's existing files, as far as the process may set them. So
 /// a service can still use its log after root has worked on it. [`Backend::limitations`] lists what the file system
@@ -64,7 +70,8 @@ pub struct FsBackend {
     /// Whether the backend was opened for writing. It writes only until it releases the lock.
     is_writer: bool,
     /// Held until the log is closed or the backend is dropped.
-    lock: Mutex<Option<DirectoryLock>>,
+    lock: Mutex<Option<WriterLock>>,
+    process: OwningProcess,
     opened: system::Directory,
 }
 
@@ -119,11 +126,11 @@ impl FsBackend {
     pub fn open_existing(directory: &Path) -> Result<Self> {
         #[cfg(not(target_family = "wasm"))]
         server_directory::check_finished(directory)?;
-        let lock = match DirectoryLock::acquire(directory) {
+        let lock = match WriterLock::acquire(directory) {
             #[cfg(not(target_family = "wasm"))]
             Err(Error::Journaled { .. }) => {
                 server_directory::wait_for_journal(directory);
-                DirectoryLock::acquire(directory)?
+                WriterLock::acquire(directory)?
             }
             lock => lock?,
         };
@@ -163,7 +170,7 @@ impl FsBackend {
         opened.map_err(|e| Error::io("open directory", show(directory), e))
     }
 
-    fn new(directory: &Path, prepare_bytes: u64, lock: Option<DirectoryLock>) -> io::Result<Self> {
+    fn new(directory: &Path, prepare_bytes: u64, lock: Option<WriterLock>) -> io::Result<Self> {
         Ok(Self {
             name: show(directory),
             directory: Self::anchored(directory),
@@ -173,7 +180,22 @@ impl FsBackend {
             is_writer: lock.is_some(),
             opened: system::Directory::open(directory, lock.is_some())?,
             lock: Mutex::new(lock),
+            process: OwningProcess::default(),
         })
+    }
+
+    /// Fails if the parent of a forked child has opened the backend for writing.
+    pub(crate) fn check_owner(&self) -> Result<()> {
+        match self.is_writer {
+            true => self.process.check(),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns `None` in a forked child, which has no lock on the directory.
+    fn lock(&self) -> Option<MutexGuard<'_, Option<WriterLock>>> {
+        let lock = || self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        self.process.is_current().then(lock)
     }
 
     #[cfg(not(target_family = "wasm"))]
@@ -277,6 +299,7 @@ impl FsBackend {
         FsFile {
             file,
             is_writable,
+            process: self.process,
             defers_syncs: self.defers_syncs,
             path: self.directory.join(name),
             identity: OnceLock::new(),
@@ -341,8 +364,7 @@ impl Backend for FsBackend {
     }
 
     fn is_read_only(&self) -> bool {
-        let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
-        lock.is_none()
+        self.lock().is_none_or(|lock| lock.is_none())
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -434,8 +456,12 @@ impl Backend for FsBackend {
     }
 
     fn limitations(&self) -> Vec<Limitation> {
-        let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let may_miss_writers = lock.as_ref().is_some_and(|lock| !lock.keeps_out_all());
+        if self.check_owner().is_err() {
+            return Vec::new();
+        }
+        let guard = self.lock();
+        let lock = guard.as_deref().and_then(Option::as_ref);
+        let may_miss_writers = lock.is_some_and(|lock| !lock.keeps_out_all());
         let mut all = Vec::from_iter(may_miss_writers.then_some(Limitation::Lock));
         all.extend(self.opened.limitations(lock.is_some()));
         #[cfg(not(target_family = "wasm"))]
@@ -446,16 +472,13 @@ impl Backend for FsBackend {
     }
 
     fn release(&self) {
-        let mut lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
-        lock.take().map(DirectoryLock::release).unwrap_or_default();
-    }
-
-    fn leave(&self) {
-        *self.lock.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        if let Some(mut lock) = self.lock() {
+            *lock = None;
+        }
     }
 
     fn remove_directory(&self) -> io::Result<()> {
-        require_writable(self.is_writer)?;
+        require_writable(self.is_writer && self.process.is_current())?;
         self.opened.remove_if_empty(&self.directory)
     }
 }
@@ -465,6 +488,8 @@ impl Backend for FsBackend {
 pub struct FsFile {
     file: File,
     is_writable: bool,
+    /// The process that has opened the backend.
+    process: OwningProcess,
     defers_syncs: bool,
     /// The path by which the file was opened.
     path: PathBuf,
@@ -488,6 +513,13 @@ impl FsFile {
     #[must_use]
     pub fn as_file(&self) -> &File {
         &self.file
+    }
+
+    /// Fails unless this process may write the file. A forked child may not, because it lacks the directory's lock.
+    #[inline]
+    fn check_writable(&self) -> io::Result<()> {
+        require_writable(self.is_writable)?;
+        Ok(self.process.check()?)
     }
 
     /// Returns whether the file has this device and inode. Asks again before it denies that, because exFAT can change
@@ -518,7 +550,7 @@ impl BackendFile for FsFile {
     }
 
     fn write_at(&self, mut bytes: &[u8], mut position: u64) -> io::Result<()> {
-        require_writable(self.is_writable)?;
+        self.check_writable()?;
         while !bytes.is_empty() {
             let written = uninterrupted(|| system::write_at(&self.file, bytes, position))?;
             if written == 0 {
@@ -531,7 +563,7 @@ impl BackendFile for FsFile {
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
-        require_writable(self.is_writable)?;
+        self.check_writable()?;
         self.file.set_len(bytes)
     }
 
@@ -590,6 +622,7 @@ impl BackendFile for FsFile {
                 .write(self.is_writable)
                 .open(&self.path)?,
             is_writable: self.is_writable,
+            process: self.process,
             defers_syncs: self.defers_syncs,
             path: self.path.clone(),
             identity: OnceLock::new(),
@@ -625,7 +658,7 @@ impl BackendFile for FsFile {
 
     #[cfg(unix)]
     fn map_tail(&self, position: u64, bytes: usize) -> io::Result<Option<Tail>> {
-        require_writable(self.is_writable)?;
+        self.check_writable()?;
         match self.access {
             FileAccess::Mapped => system::mapped::map_tail(&self.file, position, bytes),
             FileAccess::Calls => Ok(None),

@@ -1,20 +1,27 @@
 //! Notices a `fork` without a system call.
+//!
+//! A forked child gets a copy of all memory, but of only one thread. A lock that another thread held stays locked for
+//! ever, so the child must ask who owns a value before it locks any part of it.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+#[cfg(not(target_family = "wasm"))]
+pub use self::per_process::PerProcess;
+use crate::{Error, error::BoxedError};
 
 /// The number of forks that have led to this process, since the first [`OwningProcess`] was created.
 static FORKS: AtomicU32 = AtomicU32::new(0);
 
-/// The process to which a log, a lock or a thread belongs. A forked child gets a copy of each, but does not own it.
-#[derive(Debug)]
-pub struct OwningProcess(AtomicU32);
+/// The process to which a log, a lock or a thread belongs. A forked child gets a copy of each, but never owns it.
+#[derive(Clone, Copy, Debug)]
+pub struct OwningProcess(u32);
 
 impl Default for OwningProcess {
     /// Returns the calling process.
     fn default() -> Self {
         #[cfg(unix)]
         count_forks();
-        Self(FORKS.load(Relaxed).into())
+        Self(FORKS.load(Relaxed))
     }
 }
 
@@ -22,17 +29,26 @@ impl OwningProcess {
     /// Returns whether the calling process is the owner.
     #[inline]
     #[must_use]
-    pub fn is_current(&self) -> bool {
-        cfg!(not(unix)) || self.0.load(Relaxed) == FORKS.load(Relaxed)
+    pub fn is_current(self) -> bool {
+        cfg!(not(unix)) || self.0 == FORKS.load(Relaxed)
     }
 
-    /// Makes the calling process the owner.
+    /// Fails with the error for an inherited log, unless the calling process is the owner.
     #[inline]
-    pub fn claim(&self) {
-        if !self.is_current() {
-            self.0.store(FORKS.load(Relaxed), Relaxed);
+    pub fn check(self) -> Result<(), Error> {
+        match self.is_current() {
+            true => Ok(()),
+            false => Err(inherited().into()),
         }
     }
+}
+
+/// Returns the error of a call on a log that the process has inherited.
+#[cold]
+pub(crate) fn inherited() -> BoxedError {
+    let message = "the log was opened before a fork, and belongs to the parent process; open it again in this \
+                   process, read-only if the parent still writes to it";
+    Error::invalid(message.to_owned())
 }
 
 #[cfg(unix)]
@@ -44,4 +60,54 @@ fn count_forks() {
     static REGISTER: std::sync::Once = std::sync::Once::new();
     // SAFETY: the handler only changes an atomic, which is allowed between `fork` and `exec`.
     REGISTER.call_once(|| _ = unsafe { libc::pthread_atfork(None, None, Some(in_child)) });
+}
+
+#[cfg(not(target_family = "wasm"))]
+#[allow(unsafe_code, reason = "a fork may leave any lock locked")]
+mod per_process {
+    use std::{
+        ptr,
+        sync::atomic::{
+            AtomicPtr,
+            Ordering::{AcqRel, Acquire},
+        },
+    };
+
+    use super::OwningProcess;
+
+    /// A global value that a forked child creates anew, such as the state of a thread that all logs share.
+    #[derive(Debug)]
+    pub struct PerProcess<T> {
+        /// Null, or a value that is never changed or freed.
+        latest: AtomicPtr<(OwningProcess, T)>,
+        create: fn() -> T,
+    }
+
+    impl<T: Send + Sync> PerProcess<T> {
+        /// `create` must be cheap. If threads call it at the same time, only one result is used.
+        pub const fn new(create: fn() -> T) -> Self {
+            let latest = AtomicPtr::new(ptr::null_mut());
+            Self { latest, create }
+        }
+
+        /// Returns the value of the calling process. Takes no lock.
+        #[inline]
+        pub fn get(&self) -> &T {
+            loop {
+                let latest = self.latest.load(Acquire);
+                // SAFETY: the pointer is null, or comes from `Box::into_raw` and is never freed.
+                match unsafe { latest.as_ref() } {
+                    Some((process, value)) if process.is_current() => return value,
+                    _ => self.replace(latest),
+                }
+            }
+        }
+
+        #[cold]
+        fn replace(&self, old: *mut (OwningProcess, T)) {
+            let new = Box::into_raw(Box::new((OwningProcess::default(), (self.create)())));
+            // If another thread was faster, `new` is leaked.
+            let _ = self.latest.compare_exchange(old, new, AcqRel, Acquire);
+        }
+    }
 }

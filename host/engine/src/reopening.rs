@@ -18,7 +18,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{AppendOptions, Durability, GapCause, Location, NewRecord, Offset, Options, Record};
+use proglog::{
+    AppendOptions, Durability, GapCause, Location, NewRecord, Offset, Options, Record,
+    system::OwningProcess,
+};
 
 use crate::{
     Error, ErrorKind, Mode, Result, lock,
@@ -91,6 +94,8 @@ pub enum LostOffsets {
 
 /// A log that is reopened after a failure. Calls run concurrently if the underlying log supports concurrency.
 pub struct Reopening<O: Opener> {
+    /// The process that has opened the log for writing.
+    owner: Option<OwningProcess>,
     state: RwLock<State<O::Log>>,
     opener: O,
     options: Options,
@@ -141,6 +146,7 @@ impl<O: Opener> Reopening<O> {
     pub fn open(opener: O, mode: Mode, options: Options) -> Result<Self> {
         options.validate()?;
         Ok(Self {
+            owner: (mode == Mode::Write).then(OwningProcess::default),
             state: RwLock::new(State {
                 log: Some(Arc::new(opener.open(mode, &options)?)),
                 poison: None,
@@ -160,6 +166,18 @@ impl<O: Opener> Reopening<O> {
 
     pub fn report_to(&self, reporter: OutageReporter) {
         self.outage.report_to(reporter);
+    }
+
+    /// Returns whether this is a forked child's copy of a writable log.
+    #[inline]
+    pub fn is_inherited(&self) -> bool {
+        self.owner.is_some_and(|it| !it.is_current())
+    }
+
+    /// Fails if the log [is inherited](Self::is_inherited). Every call must pass this before it takes a lock.
+    #[inline]
+    pub fn check_owner(&self) -> proglog::Result<()> {
+        self.owner.map_or(Ok(()), OwningProcess::check)
     }
 
     pub fn opener(&self) -> &O {
@@ -188,11 +206,13 @@ impl<O: Opener> Reopening<O> {
 
     /// Returns the current log, for calls that change nothing.
     pub fn log(&self) -> Result<Arc<O::Log>> {
+        self.check_owner()?;
         self.state().log()
     }
 
     /// Returns the current log, unless a call has reported that it failed.
     pub fn writable(&self) -> Result<Arc<O::Log>> {
+        self.check_owner()?;
         let state = self.state();
         match &state.poison {
             Some(poison) => Err(poison.error()),
@@ -268,6 +288,9 @@ impl<O: Opener> Reopening<O> {
 
     /// Waits for running calls and closes the log. Fails if records are lost and no gap shows it.
     pub fn close(&self, lost_offsets: LostOffsets) -> Result<()> {
+        if self.is_inherited() {
+            return Ok(());
+        }
         let _reopening = lock(&self.retry_at);
         if lost_offsets == LostOffsets::Skip {
             self.notice_background_failure();
@@ -292,8 +315,10 @@ impl<O: Opener> Reopening<O> {
         drop(lock(&self.retry_at));
     }
 
-    /// Waits for running calls to finish, then takes ownership of the log. Later calls fail.
+    /// Waits for running calls to finish, then takes ownership of the log. Later calls fail. Returns `None` if the log
+    /// is closed or inherited.
     pub fn take(&self) -> Option<O::Log> {
+        self.check_owner().ok()?;
         let mut state = self.state_mut();
         state.poison = None;
         let mut log = state.log.take()?;
@@ -349,6 +374,7 @@ impl<O: Opener> Reopening<O> {
     /// Reopens the log, unless another thread has done so or the last attempt was too recent.
     #[cold]
     fn reopen(&self) -> Result<Arc<O::Log>> {
+        self.check_owner()?;
         let mut retry_at = lock(&self.retry_at);
         if self.state().poison.is_some() && retry_at.is_none_or(|at| at <= self.opener.now()) {
             let reopened = self.reopen_now(LostOffsets::Skip);

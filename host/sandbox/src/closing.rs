@@ -9,16 +9,6 @@ use super::{guest::Guest, guest_log::Runner};
 use crate::{Mode, Result};
 
 impl Runner {
-    /// Fails if the log takes no changes for a reason that the guest may not know. It reports all others itself.
-    #[inline]
-    pub(super) fn check_host_state(&self) -> Result<()> {
-        self.check_poisoned().map_err(|e| e.as_poison())?;
-        match self.has_left.load(SeqCst) {
-            true => Err(proglog::Error::Closed.into()),
-            false => Ok(()),
-        }
-    }
-
     /// Fails unless the log takes changes.
     pub(super) fn check_open(&self) -> Result<()> {
         if self.directory.mode() == Mode::Read {
@@ -42,12 +32,7 @@ impl Runner {
 
     /// Closes the log like [`proglog::Log::close`]. The guest lives on, but can no longer write.
     pub(super) fn close_but_read(&self) -> Result<()> {
-        if self.directory.mode() == Mode::Read || !self.owner.is_current() {
-            // A forked child must not trim or unlock its parent's files.
-            self.has_left
-                .store(self.directory.mode() == Mode::Write, SeqCst);
-            self.directory.revoke();
-            self.directory.host().leave();
+        if self.directory.mode() == Mode::Read {
             self.announce_close();
             return Ok(());
         }

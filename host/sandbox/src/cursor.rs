@@ -68,10 +68,12 @@ pub(super) struct Cursor<L> {
 
 impl<L: Deref<Target = WasmLog>> Cursor<L> {
     pub(super) fn new(log: L, next: Offset) -> Self {
-        let mut shared = lock(&log.inner.opener().closed);
-        let closed = shared.upgrade().unwrap_or_default();
-        *shared = Arc::downgrade(&closed);
-        drop(shared);
+        let mut closed = Arc::default();
+        if !log.inner.is_inherited() {
+            let mut shared = lock(&log.inner.opener().closed);
+            closed = shared.upgrade().unwrap_or(closed);
+            *shared = Arc::downgrade(&closed);
+        }
         Self {
             log,
             next,
@@ -114,6 +116,7 @@ impl<L: Deref<Target = WasmLog>> Cursor<L> {
         &mut self,
         read: impl FnOnce(&mut Guest, &mut Offset, usize) -> Result<Bytes, Fault>,
     ) -> Result<()> {
+        self.log.inner.check_owner()?;
         self.read_bytes = match self.at == self.frames.len() {
             true => READ_BYTES_MAX.min(2 * self.read_bytes),
             false => READ_BYTES_MIN,

@@ -36,7 +36,7 @@ use super::{
     directory::GuestDir,
     group_commit::{GroupCommit, Ticket},
     memory::MemoryShare,
-    module::{GuestModule, Runtime},
+    module::{GuestModule, ticker},
     removals::Removals,
     ticker,
     wasi::{GUEST_PATH, State},
@@ -255,8 +255,7 @@ impl Guest {
         });
         // Instantiation runs code of the module, so it gets the time limit of a call.
         store.set_epoch_deadline(ticker::epochs(limits.call_timeout));
-        let runtime = Runtime::get().map_err(Fault::Broken)?;
-        let call = runtime.ticker.call();
+        let call = ticker().map_err(Fault::Broken)?.call();
         let instance = module.instantiate(&mut store).map_err(broken)?;
         let memory = instance
             .get_memory(&mut store, "memory")

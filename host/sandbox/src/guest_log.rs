@@ -11,7 +11,7 @@ use std::{
 
 use proglog::{
     AppendOptions, Backend, Durability, Frames, GapCause, Location, NewRecord, Offset, Options,
-    Record, Retention, embed::Postponed, system::OwningProcess,
+    Record, Retention, embed::Postponed,
 };
 use proglog_engine::{
     failed, forward, lock,
@@ -65,16 +65,12 @@ pub(super) struct Runner {
     appended_ms: AtomicU64,
     /// The times at which an append need not check the active segment's age, in milliseconds since 1970.
     pub(super) young_ms: Mutex<Range<u64>>,
-    /// The process that has opened the log, or a forked child that has since appended or removed records.
-    pub(super) owner: OwningProcess,
     /// How much the memory of all guests has grown. Not updated during long work, such as a compaction.
     pub(super) memory_bytes: AtomicU64,
     /// Whether a segment has ended since retention was last enforced in full.
     pub(super) is_retention_due: AtomicBool,
     /// Whether [`Runner::close_but_read`] has ended.
     pub(super) is_closed: AtomicBool,
-    /// Whether that was in a forked child, which leaves the files alone and so does not tell the guest.
-    pub(super) has_left: AtomicBool,
     /// The error that poisoned the guest's log.
     pub(super) poison: OnceLock<Error>,
     /// The error that broke the guest during background work. The next append returns it.
@@ -101,11 +97,9 @@ impl Opener for GuestOpener {
             lost: Mutex::default(),
             appended_ms: AtomicU64::default(),
             young_ms: Mutex::default(),
-            owner: OwningProcess::default(),
             memory_bytes: AtomicU64::default(),
             is_retention_due: AtomicBool::default(),
             is_closed: AtomicBool::default(),
-            has_left: AtomicBool::default(),
             poison: OnceLock::new(),
             unreported: Mutex::default(),
         });
@@ -156,10 +150,7 @@ impl GuestLog {
         {
             return Err(error);
         }
-        // A forked child must not begin a segment for an append that may turn out to be empty or refused.
-        if runner.owner.is_current() {
-            runner.check_age();
-        }
+        runner.check_age();
         let ((output, ticket), has_rolled) = runner.change_quietly(|guest| {
             let names_made = runner.directory.names_made();
             let appended = call(guest);
@@ -202,7 +193,6 @@ impl GuestLog {
             appended_ms.store(now_ms, Relaxed);
             let (first, ticket) =
                 guest.with_ticket(how, |guest, how| append(guest, records, how, now_ms))?;
-            self.runner.claim_if(!records.is_empty());
             Ok((first..first + records.len() as u64, ticket))
         })?;
         if !records.is_empty() {
@@ -227,7 +217,6 @@ impl GuestLog {
         self.extend(|guest| {
             guest.sync_hidden()?;
             guest.append_frames(frames)?;
-            self.runner.claim_if(!frames.is_empty());
             Ok(((), None))
         })
     }
@@ -268,9 +257,7 @@ impl OpenLog for GuestLog {
     fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()> {
         self.extend(|guest| {
             guest.sync_hidden()?;
-            let end = guest.end()?;
             guest.skip_to(next, cause)?;
-            self.runner.claim_if(next > end);
             Ok(((), None))
         })?;
         self.sync_later(None);
@@ -291,11 +278,6 @@ impl OpenLog for GuestLog {
     fn close(self) -> Result<()> {
         let Self { timer, runner, .. } = self;
         drop(timer);
-        if !runner.owner.is_current() {
-            // A forked child must not trim or unlock its parent's files.
-            runner.directory.host().leave();
-            return Ok(());
-        }
         runner.enforce_if_due();
         // If the guest breaks here, its replacement does the closing.
         let end = runner.call(Guest::end).or_else(|_| runner.call(Guest::end));
@@ -363,22 +345,8 @@ impl Runner {
 
     /// Runs a call other than an append that may change the log, and then wakes the subscriptions.
     pub(super) fn change<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
-        let file_changes = || self.directory.names_made() + self.opener.removals.count();
-        self.change_quietly(|guest| {
-            let before = file_changes();
-            let result = guest.sync_hidden().and_then(|()| call(guest));
-            self.claim_if(file_changes() != before);
-            result
-        })
-        .inspect(|_| self.opener.changes.note())
-    }
-
-    /// Makes a forked child the log's owner if its call has appended or removed records.
-    #[inline]
-    pub(super) fn claim_if(&self, has_written: bool) {
-        if has_written {
-            self.owner.claim();
-        }
+        self.change_quietly(|guest| guest.sync_hidden().and_then(|()| call(guest)))
+            .inspect(|_| self.opener.changes.note())
     }
 
     /// Runs a call that may poison the log. If the log becomes poisoned, stores the error in `poison`. Wakes the

@@ -1,6 +1,6 @@
 //! Loads the wasm module once per process.
 
-use proglog::system::AddressShare;
+use proglog::system::{AddressShare, PerProcess};
 use wasmtime::{Engine, InstancePre, Linker, Module};
 
 use super::{lazy::TryLazy, ticker::Ticker, wasi};
@@ -10,17 +10,15 @@ include!("wasm_config.rs");
 /// The address space of a guest with [`Bounds::Reserved`], including a guard on each side.
 const RESERVED_BYTES: u64 = (4 << 30) + (64 << 20);
 
-/// The wasmtime engines and their ticker, shared by all modules.
-pub(super) struct Runtime {
+/// The wasmtime engines, shared by all modules.
+struct Runtime {
     reserved: Engine,
     checked: Engine,
-    pub(super) ticker: Ticker,
 }
 
 impl Runtime {
     /// Returns the only runtime of the process, and starts it on the first call.
-    #[inline]
-    pub(super) fn get() -> Result<&'static Self, String> {
+    fn get() -> Result<&'static Self, String> {
         static RUNTIME: TryLazy<Runtime> =
             TryLazy::new(|| Runtime::start().map_err(|e| format!("{e:#}")));
         RUNTIME.get()
@@ -29,13 +27,19 @@ impl Runtime {
     fn start() -> anyhow::Result<Self> {
         let reserved = Engine::new(&wasm_config(Bounds::Reserved))?;
         let checked = Engine::new(&wasm_config(Bounds::Checked))?;
-        let ticker = Ticker::start(vec![reserved.clone(), checked.clone()])?;
-        Ok(Self {
-            reserved,
-            checked,
-            ticker,
-        })
+        Ok(Self { reserved, checked })
     }
+}
+
+/// Returns the ticker of the process, and starts it on the first call.
+#[inline]
+pub(super) fn ticker() -> Result<&'static Ticker, String> {
+    fn start() -> Result<Ticker, String> {
+        let Runtime { reserved, checked } = Runtime::get()?;
+        Ticker::start(vec![reserved.clone(), checked.clone()]).map_err(|e| e.to_string())
+    }
+    static TICKER: PerProcess<TryLazy<Ticker>> = PerProcess::new(|| TryLazy::new(start));
+    TICKER.get().get()
 }
 
 /// A compiled guest that is ready to be instantiated. Cheap to clone.

@@ -42,7 +42,10 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
         let now = Instant::now();
         Self {
             cursor: Cursor::new(log.clone(), from),
-            truncations: log.removals().watch(),
+            truncations: match log.inner.is_inherited() {
+                true => Arc::default(),
+                false => log.removals().watch(),
+            },
             generation: log.inner.generation(),
             ended: (log.inner.log()).is_err_and(|e| e.kind() == ErrorKind::Closed),
             truncated_to: None,
@@ -68,6 +71,7 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
     }
 
     fn next_from_log(&mut self) -> Result<Next> {
+        self.log.inner.check_owner()?;
         let offset = self.cursor.offset();
         // Ask before the read. If the log had ended by then, the read finds its last records.
         let has_ended = self.log.has_ended();

@@ -3,7 +3,7 @@
 use std::{
     io, mem,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering::SeqCst},
         mpsc::{self, RecvTimeoutError, Sender},
     },
@@ -14,8 +14,8 @@ use std::{
 use proglog::{embed::Postponed, system::OwningProcess};
 use proglog_engine::lock;
 
-/// Runs a task once a fixed interval has passed since the timer was armed. Its thread starts on first use, and again in
-/// a forked child. Dropping the timer waits for a running task.
+/// Runs a task once a fixed interval has passed since the timer was armed. Its thread starts on first use. Dropping the
+/// timer waits for a running task. In a forked child, the timer does nothing.
 pub(super) struct Timer {
     name: &'static str,
     interval: Duration,
@@ -54,17 +54,13 @@ impl Timer {
     /// Starts the interval, unless the timer is already armed. Runs the task at once if no thread can be started.
     #[inline]
     pub(super) fn arm(&self) {
-        if !self.is_armed.swap(true, SeqCst) || !self.process.is_current() {
+        if !self.is_armed.swap(true, SeqCst) && self.process.is_current() {
             self.start();
         }
     }
 
     fn start(&self) {
         let mut thread = lock(&self.thread);
-        if !self.process.is_current() {
-            mem::forget(thread.take());
-            self.process.claim();
-        }
         *thread = thread.take().or_else(|| self.spawn().ok());
         if thread.as_ref().is_none_or(|(arm, _)| arm.send(()).is_err()) {
             self.is_armed.store(false, SeqCst);
@@ -76,7 +72,8 @@ impl Timer {
     fn spawn(&self) -> io::Result<(Sender<()>, JoinHandle<()>)> {
         let (arm, armed) = mpsc::channel();
         let (interval, repeats) = (self.interval, self.repeats);
-        let (task, is_armed) = (Arc::clone(&self.task), Arc::clone(&self.is_armed));
+        // A thread that is lost in a fork must not keep the log's files open in the child.
+        let (task, is_armed) = (Arc::downgrade(&self.task), Arc::clone(&self.is_armed));
         let run = move || {
             let mut has_run = false;
             while (repeats && has_run || armed.recv().is_ok())
@@ -85,7 +82,9 @@ impl Timer {
                 // Disarm first: work that arrives during the task needs another run.
                 is_armed.swap(repeats, SeqCst);
                 let _wakes = Postponed::begin();
-                task();
+                if let Some(task) = task.upgrade() {
+                    task();
+                }
                 has_run = true;
             }
         };
@@ -96,7 +95,11 @@ impl Timer {
 
 impl Drop for Timer {
     fn drop(&mut self) {
-        let thread = lock(&self.thread).take();
+        let thread = self
+            .thread
+            .get_mut()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
         if !self.process.is_current() {
             // The fork has lost the thread.
             return mem::forget(thread);

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{BackendFile, FsFile};
+use proglog::{BackendFile, FsFile, system::PerProcess};
 
 use super::lazy::TryLazy;
 
@@ -27,8 +27,11 @@ const GATHERED_BYTES_MIN: u64 = 4 << 20;
 /// The host first waits this long, because a sync slows a burst of writes to the pace of the disk.
 const BURST: Duration = Duration::from_millis(100);
 
-/// Takes the files to sync. One thread serves all guests.
-static SYNCER: TryLazy<SyncSender<Weak<FsFile>>> = TryLazy::new(|| {
+/// Takes the files to sync. One thread serves all guests of the process.
+static SYNCER: PerProcess<TryLazy<SyncSender<Weak<FsFile>>>> =
+    PerProcess::new(|| TryLazy::new(start_syncer));
+
+fn start_syncer() -> Result<SyncSender<Weak<FsFile>>, String> {
     let (sender, files) = mpsc::sync_channel::<Weak<FsFile>>(1);
     let run = move || {
         for file in files {
@@ -40,7 +43,7 @@ static SYNCER: TryLazy<SyncSender<Weak<FsFile>>> = TryLazy::new(|| {
     };
     let thread = thread::Builder::new().name("proglog-syncer".to_owned());
     thread.spawn(run).map(|_| sender).map_err(|e| e.to_string())
-});
+}
 
 /// Tracks a file's writes since the guest's last sync.
 #[derive(Default)]
@@ -75,7 +78,7 @@ impl WriteBack {
         let is_taken = |syncer: &SyncSender<_>| syncer.try_send(Arc::downgrade(file)).is_ok();
         match self.add(bytes, Instant::now) {
             Some(Action::Begin(bytes)) => file.begin_sync(bytes),
-            Some(Action::Sync) if SYNCER.get().is_ok_and(is_taken) => {
+            Some(Action::Sync) if SYNCER.get().get().is_ok_and(is_taken) => {
                 self.gathered = None;
             }
             // If the thread is busy or cannot be started, the next step asks again.

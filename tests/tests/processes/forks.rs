@@ -2,211 +2,376 @@
 
 use std::{
     env,
+    fmt::Debug,
+    fs,
     io::{self, Read},
     path::Path,
     process::{self, Command},
-    sync::atomic::{AtomicU64, Ordering::SeqCst},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    thread,
     time::{Duration, Instant},
 };
 
 use futures_lite::future::block_on;
 use libtest_mimic::Trial;
-use proglog::{AppendOptions, Clock, GapCause, NewRecord, Offset, Options, Retention};
-use proglog_host::{Engine, ErrorKind, Mode};
-use proglog_tests::subject::{OpenDirectory, SUBJECTS};
+use proglog::{
+    AppendOptions, Clock, Compaction, Durability, Frames, FsBackend, GapCause, Log, NewRecord,
+    Offset, Options, Retention, Segment,
+};
+use proglog_host::{Engine, ErrorKind, Limits, Mode};
+use proglog_sandbox::sandboxed;
+use proglog_tests::subject::{MAPPED, SUBJECTS, files_in};
 use tempfile::TempDir;
 
 /// The environment variable that makes the test binary run a scenario. Its value is `TEST DIRECTORY`.
 const CHILD: &str = "PROGLOG_FORKS_CHILD";
 const RECORDS: u64 = 20;
 
-type Open<'a> = &'a dyn Fn() -> proglog_host::Result<Box<dyn Engine>>;
-/// A name, and a program that must leave [`RECORDS`] records.
-type Scenario = (&'static str, fn(Open<'_>));
+static NOW_MS: AtomicU64 = AtomicU64::new(1_800_000_000_000);
 
-const SCENARIOS: [Scenario; 8] = [
-    ("a_forked_child_drops_the_log", |open| {
-        beside_parent(open, drop)
-    }),
-    ("a_forked_child_reads_syncs_and_closes", |open| {
-        beside_parent(open, |log| {
-            log.read(Offset(0)).unwrap();
-            log.verify().unwrap();
-            log.sync().unwrap();
-            log.close().unwrap();
-        });
-    }),
-    ("a_forked_child_makes_calls_that_change_nothing", |open| {
-        beside_parent(open, |log| {
-            log.enforce_retention().unwrap();
-            log.truncate_before(Offset(0)).unwrap();
-            log.truncate_after(Offset(RECORDS)).unwrap();
-            log.skip_to_because(Offset(1), GapCause::Skipped).unwrap();
-            log.append_batch(&[]).unwrap();
-            let if_empty = AppendOptions::new().expected_next_offset(0);
-            log.append_batch_with(&["no".into()], if_empty).unwrap_err();
-        });
-    }),
-    ("a_daemon_only_removes_a_record", |open| {
-        let log = open().unwrap();
-        append(&*log, RECORDS + 1);
-        let log = daemonize(log);
-        log.truncate_after(Offset(RECORDS - 1)).unwrap();
-        log.close().unwrap();
-    }),
-    ("a_daemon_keeps_writing", |open| {
-        let log = daemonize(open().unwrap());
-        append(&*log, RECORDS);
-        log.close().unwrap();
-    }),
-    (
-        "a_daemon_that_has_written_unlocks_beside_its_parent",
-        |open| {
-            let log = open().unwrap();
-            if fork() {
-                append(&*log, RECORDS);
-                log.close().unwrap();
-                open().unwrap().close().unwrap();
-                process::exit(0);
-            }
-            wait_for_child();
-            process::exit(0);
-        },
-    ),
-    ("a_daemon_opens_the_log_again", |open| {
-        let log = open().unwrap();
-        append(&*log, RECORDS - 1);
-        daemonize(log).close().unwrap();
-        let log = open().unwrap();
-        append(&*log, 1);
-        log.close().unwrap();
-    }),
-    ("a_daemon_takes_over_a_busy_log", |open| {
-        let log = open().unwrap();
-        append(&*log, RECORDS - 1);
-        let log = daemonize(log);
-        append(&*log, 1);
-        log.close().unwrap();
-    }),
+/// A log's directory, and the engine that opens it.
+struct Site<'a> {
+    directory: &'a Path,
+    open: proglog_tests::subject::OpenDirectory,
+}
+
+impl Site<'_> {
+    fn open(&self, options: Options) -> Box<dyn Engine> {
+        (self.open)(self.directory, Mode::Write, options).unwrap()
+    }
+
+    fn reader(&self) -> Box<dyn Engine> {
+        (self.open)(self.directory, Mode::Read, Options::new()).unwrap()
+    }
+
+    fn assert_locked(&self) {
+        let opened = (self.open)(self.directory, Mode::Write, Options::new());
+        assert_eq!(opened.err().map(|e| e.kind()), Some(ErrorKind::Locked));
+    }
+}
+
+/// A name, and a program that must leave a closed log with [`RECORDS`] records.
+type Scenario = (&'static str, fn(&Site<'_>));
+
+macro_rules! scenarios {
+    ($($($part:ident)::+),* $(,)?) => { [$((stringify!($($part)::+), $($part)::+)),*] };
+}
+
+const FOR_ALL: [Scenario; 8] = scenarios![
+    a_child_changes_nothing,
+    a_child_never_waits_for_a_lost_thread,
+    a_child_gives_up_its_descriptors,
+    a_child_can_read_read_only,
+    a_child_is_locked_out_while_its_parent_writes,
+    a_daemon_opens_the_log_again,
+    a_daemon_opens_the_log_before_it_drops_the_old_one,
+    a_daemons_own_log_removes_expired_records,
 ];
 
-/// A scenario for what only `Log` and its sandboxed twin have. Its program takes the directory.
-type NativeScenario = (&'static str, fn(&str));
-
-const NATIVE: [NativeScenario; 6] = [
-    (
-        "a_child_appends_nothing_to_an_old_log",
-        native::nothing_in_child,
-    ),
-    (
-        "a_child_appends_nothing_to_an_old_log::sandboxed",
-        in_sandbox::nothing_in_child,
-    ),
-    (
-        "a_daemon_queues_appends_and_closes",
-        native::queue_in_daemon,
-    ),
-    ("a_daemon_removes_expired_records", native::expire_in_daemon),
-    (
-        "a_daemon_queues_appends_and_closes::sandboxed",
-        in_sandbox::queue_in_daemon,
-    ),
-    (
-        "a_daemon_removes_expired_records::sandboxed",
-        in_sandbox::expire_in_daemon,
-    ),
+/// The scenarios for what [`Engine`] lacks. They choose their own log.
+const FOR_ONE: [Scenario; 5] = scenarios![
+    native::a_child_cannot_await_or_remove,
+    in_sandbox::a_child_cannot_await_or_remove,
+    a_child_cannot_ship,
+    a_child_cannot_write_through_its_parents_backend,
+    a_childs_sandbox_has_a_time_limit_and_a_syncer,
 ];
 
-/// Lets a child do `work` with its copy of the log, after the parent has appended to its own.
-fn beside_parent(open: Open<'_>, work: fn(Box<dyn Engine>)) {
-    let log = open().unwrap();
+fn a_child_changes_nothing(site: &Site<'_>) {
+    let log = site.open(Options::new().durability(Durability::Buffered));
     append(&*log, 1);
+    let mut subscription = log.subscribe(Offset(1));
     let (mut from_parent, to_child) = io::pipe().unwrap();
     if fork() {
         drop(to_child);
         from_parent.read_to_end(&mut Vec::new()).unwrap();
-        work(log);
+        let files = files_in(site.directory);
+        assert_inherited(subscription.next_timeout(Duration::MAX));
+        drop(subscription);
+        assert_refuses_all(&*log);
+        log.close().unwrap();
+        assert_eq!(files_in(site.directory), files);
         process::exit(0);
     }
+    drop(subscription);
     append(&*log, RECORDS - 1);
+    log.sync().unwrap();
     drop(to_child);
     wait_for_child();
-    assert_eq!(open().err().map(|e| e.kind()), Some(ErrorKind::Locked));
+    site.assert_locked();
     log.close().unwrap();
 }
 
-macro_rules! daemons {
+fn a_child_never_waits_for_a_lost_thread(site: &Site<'_>) {
+    let retention = Retention::new().bytes_max(1 << 14);
+    let options = Options::new()
+        .segment_bytes_max(1 << 12)
+        .durability(Durability::Written)
+        .sync_interval(Duration::from_millis(1))
+        .retention(retention.age_max(Duration::from_secs(8)));
+    let (log, is_done) = (site.open(options), AtomicBool::new(false));
+    let work: [fn(&dyn Engine); 3] = [
+        |log| append(log, 1),
+        |log| log.sync().unwrap(),
+        |log| _ = log.scan(log.lowest_offset().unwrap()).count(),
+    ];
+    thread::scope(|scope| {
+        for work in work {
+            let (log, is_done) = (&*log, &is_done);
+            scope.spawn(move || {
+                while !is_done.load(SeqCst) {
+                    work(log);
+                }
+            });
+        }
+        for _ in 0..40 {
+            if fork() {
+                assert_refuses_all(&*log);
+                let _ = log.close_anyway();
+                process::exit(0);
+            }
+            wait_for_child();
+        }
+        is_done.store(true, SeqCst);
+    });
+    for round in 0..40 {
+        append(&*log, 40);
+        // Only the log's own threads are busy now.
+        if fork() {
+            match round % 2 {
+                0 => log.close().unwrap(),
+                _ => drop(log),
+            }
+            process::exit(0);
+        }
+        wait_for_child();
+    }
+    site.assert_locked();
+    log.reset().unwrap();
+    append(&*log, RECORDS);
+    log.close().unwrap();
+}
+
+fn a_child_gives_up_its_descriptors(site: &Site<'_>) {
+    let is_open = || {
+        let descriptors = fs::read_dir("/proc/self/fd").unwrap().flatten();
+        let mut files = descriptors.flat_map(|it| fs::read_link(it.path()));
+        files.any(|it| it.starts_with(site.directory.canonicalize().unwrap()))
+    };
+    let log = site.open(Options::new());
+    if fork() {
+        assert!(is_open());
+        drop(log);
+        assert!(!is_open());
+        process::exit(0);
+    }
+    wait_for_child();
+    append(&*log, RECORDS);
+    log.close().unwrap();
+}
+
+fn a_child_can_read_read_only(site: &Site<'_>) {
+    let log = site.open(Options::new());
+    let inherited = site.reader();
+    append(&*log, RECORDS);
+    if fork() {
+        inherited.refresh().unwrap();
+        for reader in [inherited, site.reader()] {
+            assert_eq!(reader.scan(Offset(0)).flatten().count() as u64, RECORDS);
+            reader.close().unwrap();
+        }
+        process::exit(0);
+    }
+    wait_for_child();
+    log.close().unwrap();
+}
+
+fn a_child_is_locked_out_while_its_parent_writes(site: &Site<'_>) {
+    let log = site.open(Options::new());
+    if fork() {
+        drop(log);
+        site.assert_locked();
+        process::exit(0);
+    }
+    append(&*log, RECORDS);
+    wait_for_child();
+    log.close().unwrap();
+}
+
+fn a_daemon_opens_the_log_again(site: &Site<'_>) {
+    let log = site.open(Options::new());
+    append(&*log, RECORDS - 1);
+    daemonize();
+    drop(log);
+    let log = site.open(Options::new());
+    append(&*log, 1);
+    log.close().unwrap();
+}
+
+fn a_daemon_opens_the_log_before_it_drops_the_old_one(site: &Site<'_>) {
+    let inherited = site.open(Options::new());
+    append(&*inherited, 1);
+    daemonize();
+    daemonize();
+    let log = site.open(Options::new());
+    append(&*log, RECORDS - 1);
+    inherited.close().unwrap();
+    assert!(proglog::DirectoryLock::acquire(site.directory).is_err());
+    log.close().unwrap();
+}
+
+fn a_daemons_own_log_removes_expired_records(site: &Site<'_>) {
+    let options = Options::new()
+        .retention(Retention::new().age_max(Duration::from_secs(8)))
+        .clock(Clock::custom(|| NOW_MS.load(SeqCst)));
+    let inherited = site.open(options.clone());
+    daemonize();
+    drop(inherited);
+    let log = site.open(options);
+    append(&*log, 1);
+    NOW_MS.fetch_add(9000, SeqCst);
+    wait_until(|| log.lowest_offset().unwrap() > Offset(0));
+    append(&*log, RECORDS);
+    log.close().unwrap();
+}
+
+macro_rules! for_log {
     ($name:ident, $log:ty) => {
         mod $name {
             use super::*;
 
-            pub(super) fn nothing_in_child(directory: &str) {
-                static NOW_MS: AtomicU64 = AtomicU64::new(1_800_000_000_000);
-                let options = Options::new()
-                    .retention(Retention::new().age_max(Duration::from_secs(8)))
-                    .clock(Clock::custom(|| NOW_MS.load(SeqCst)));
-                let log = <$log>::open(directory, options).unwrap();
-                append(&log, 1);
+            pub(super) fn a_child_cannot_await_or_remove(site: &Site<'_>) {
+                let log = <$log>::open(site.directory, Options::new()).unwrap();
+                let records = (0..RECORDS).map(|_| "paid");
+                let pending = log.append_batch_async(records, AppendOptions::new());
                 if fork() {
-                    NOW_MS.fetch_add(9000, SeqCst);
-                    log.append_batch::<&str>([]).unwrap();
-                    block_on(log.append_batch_async::<&str>([], AppendOptions::new())).unwrap();
-                    let if_empty = AppendOptions::new().expected_next_offset(0);
-                    log.append_with("no", if_empty).unwrap_err();
-                    // Wait for longer than timed retention would.
-                    std::thread::sleep(Duration::from_millis(1500));
+                    let copy = site.directory.join("copy");
+                    assert_inherited(block_on(pending));
+                    assert_inherited(block_on(log.append_async("no")));
+                    assert_inherited(log.reserve(1 << 20));
+                    assert_inherited(log.apply_gaps(&[]));
+                    assert_inherited(log.append_drafts(&mut [], AppendOptions::new()));
+                    assert_inherited(log.append_verbatim(&[], AppendOptions::new()));
+                    assert_inherited(log.check_poisoned());
+                    assert_inherited(log.snapshot(&copy));
+                    assert_inherited(log.clone().remove());
+                    assert!(!copy.exists());
                     drop(log);
                     process::exit(0);
                 }
-                append(&log, RECORDS - 1);
+                block_on(pending).unwrap();
                 wait_for_child();
-                <$log>::open(directory, Options::new()).unwrap_err();
-                log.close().unwrap();
-            }
-
-            pub(super) fn queue_in_daemon(directory: &str) {
-                let log = <$log>::open(directory, Options::new()).unwrap();
-                // Start the thread that the fork will lose.
-                block_on(log.append_async("paid")).unwrap();
-                let log = daemonize(log);
-                block_on(log.append_async("paid")).unwrap();
-                drop(log.append_batch_async((2..RECORDS).map(|_| "paid"), AppendOptions::new()));
-                log.close().unwrap();
-            }
-
-            pub(super) fn expire_in_daemon(directory: &str) {
-                static NOW_MS: AtomicU64 = AtomicU64::new(1_800_000_000_000);
-                let options = Options::new()
-                    .retention(Retention::new().age_max(Duration::from_secs(8)))
-                    .clock(Clock::custom(|| NOW_MS.load(SeqCst)));
-                let log = daemonize(<$log>::open(directory, options).unwrap());
-                log.append("soon too old").unwrap();
-                NOW_MS.fetch_add(9000, SeqCst);
-                let began = Instant::now();
-                while log.lowest_offset() == Offset(0) {
-                    assert!(began.elapsed().as_secs() < 60, "the record was not removed");
-                    std::thread::sleep(Duration::from_millis(10));
-                }
-                append(&log, RECORDS);
                 log.close().unwrap();
             }
         }
     };
 }
 
-daemons!(native, proglog::Log);
-daemons!(in_sandbox, proglog_sandbox::sandboxed::Log);
+for_log!(native, Log);
+for_log!(in_sandbox, sandboxed::Log);
 
-/// Returns in a child whose parent has exited.
-fn daemonize<T>(log: T) -> T {
-    let parent = process::id();
-    if !fork() {
+fn a_child_cannot_ship(site: &Site<'_>) {
+    let log = Log::open(site.directory, Options::new()).unwrap();
+    let other = Log::open(site.directory.join("other"), Options::new()).unwrap();
+    append(&log, RECORDS);
+    if fork() {
+        assert_inherited(log.ship_with(|_, _| Ok::<_, proglog::Error>(())));
+        assert_inherited(log.undelivered());
+        let own = Log::open(site.directory.join("own"), Options::new()).unwrap();
+        append(&own, 1);
+        assert_inherited(own.ship_to(&other));
         process::exit(0);
     }
-    while std::os::unix::process::parent_id() == parent {
-        std::thread::sleep(Duration::from_millis(1));
+    wait_for_child();
+    assert_eq!(log.undelivered().unwrap(), RECORDS);
+    log.close().unwrap();
+}
+
+fn a_child_cannot_write_through_its_parents_backend(site: &Site<'_>) {
+    let files = FsBackend::open(site.directory).unwrap();
+    let other = FsBackend::open(site.directory.join("other")).unwrap();
+    let mut segment = Segment::open(&other, Offset(0), &Options::new()).unwrap();
+    if fork() {
+        assert_inherited(Log::open_files(files, Options::new()));
+        assert_inherited(segment.append(&"no".into()).and_then(|_| segment.close()));
+        process::exit(0);
     }
-    log
+    wait_for_child();
+    let log = Log::open_files(files, Options::new()).unwrap();
+    append(&log, RECORDS);
+    log.close().unwrap();
+}
+
+fn a_childs_sandbox_has_a_time_limit_and_a_syncer(site: &Site<'_>) {
+    let has_syncer = || {
+        let threads = fs::read_dir("/proc/self/task").unwrap().flatten();
+        let mut names = threads.flat_map(|it| fs::read_to_string(it.path().join("comm")));
+        names.any(|it| it.trim() == "proglog-syncer")
+    };
+    let check = |name| {
+        let directory = site.directory.join(name);
+        let options = Options::new().durability(Durability::Written);
+        let log = sandboxed::Log::open(&directory, options.clone()).unwrap();
+        wait_until(|| log.append(&[1; 256 << 10]).is_ok() && has_syncer());
+        log.close().unwrap();
+        // With this limit, a call fails if the ticker ticks during it.
+        let mut limits = Limits::of(&options);
+        limits.call_timeout = Duration::ZERO;
+        wait_until(|| {
+            let log =
+                sandboxed::Log::open_read_only_with_limits(&directory, options.clone(), limits);
+            let read = log.and_then(|log| {
+                (0..20).try_for_each(|_| log.read_batch(Offset(0), 4 << 20).map(drop))
+            });
+            read.is_err_and(|e| e.to_string().contains("took more than"))
+        });
+    };
+    check("parent");
+    if fork() {
+        check("child");
+        process::exit(0);
+    }
+    wait_for_child();
+    append(&*site.open(Options::new()), RECORDS);
+}
+
+fn assert_refuses_all(log: &dyn Engine) {
+    let first = Offset(0);
+    assert_inherited(log.append_batch(&[NewRecord::new("no")]));
+    assert_inherited(log.append_batch(&[NewRecord::new("no").producer("till", 1)]));
+    assert_inherited(log.append_batch(&[]));
+    assert_inherited(log.append_frames(Frames::default()));
+    assert_inherited(log.skip_to_because(Offset(1 << 40), GapCause::Skipped));
+    assert_inherited(log.sync());
+    assert_inherited(log.truncate_before(first));
+    assert_inherited(log.truncate_after(first));
+    assert_inherited(log.reset());
+    assert_inherited(log.compact(&Compaction::new()));
+    assert_inherited(log.redact(first));
+    assert_inherited(log.enforce_retention());
+    assert_inherited(log.enforce_retention_with(&Retention::new().bytes_max(1), None));
+    assert_inherited(log.retained_from(&Retention::new(), None));
+    assert_inherited(log.producer_last(b"till"));
+    assert_inherited(log.read(first));
+    assert_inherited(log.read_batch(first, 100));
+    assert_inherited(log.locate(first));
+    assert_inherited(log.first_since(0));
+    assert_inherited(log.verify());
+    assert_inherited(log.refresh());
+    assert_inherited(log.subscribe(first).next_timeout(Duration::MAX));
+    assert!(log.scan(first).all(|it| it.is_err()));
+    assert!(log.check().is_none_or(|it| it.is_err()));
+    assert!(log.segments().unwrap_or_default().is_empty());
+    assert!(log.limitations().is_empty() && log.clock_ahead().is_none());
+}
+
+#[track_caller]
+fn assert_inherited<T: Debug>(result: Result<T, impl ToString>) {
+    let message = result.unwrap_err().to_string();
+    assert!(
+        message.contains("before a fork") && message.contains("open it again"),
+        "{message}"
+    );
 }
 
 fn append(log: &dyn Engine, records: u64) {
@@ -215,14 +380,31 @@ fn append(log: &dyn Engine, records: u64) {
     }
 }
 
-/// Returns `true` in the child.
-#[allow(unsafe_code, reason = "the call has no safe function")]
+fn wait_until(condition: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !condition() {
+        assert!(began.elapsed().as_secs() < 60, "it never happens");
+        thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Returns in a child, whose parent may still be exiting.
+fn daemonize() {
+    if !fork() {
+        process::exit(0);
+    }
+}
+
+/// Returns `true` in the child, which is killed if it hangs.
+#[allow(unsafe_code, reason = "the calls have no safe functions")]
 fn fork() -> bool {
-    // Let the log's threads reach their wait, in which they hold no lock.
-    std::thread::sleep(Duration::from_millis(200));
-    // SAFETY: only the log has other threads, and glibc's allocator works after a fork.
+    // SAFETY: other threads only use the log, and glibc's allocator works after a fork.
     let child = unsafe { libc::fork() };
     assert!(child >= 0);
+    if child == 0 {
+        // SAFETY: the call takes no pointers.
+        unsafe { libc::alarm(120) };
+    }
     child == 0
 }
 
@@ -233,41 +415,30 @@ fn wait_for_child() {
     assert_eq!(status.exit_status(), Some(0));
 }
 
-/// The name of each test, its engine, its options, and its program.
-fn tests() -> impl Iterator<Item = (String, OpenDirectory, Options, Scenario)> {
-    // A background thread runs for five seconds after a segment has ended.
-    let with_thread = Options::new().segment_bytes_max(200);
-    let logs = [
-        ("native", "fs_mmap", Options::new()),
-        ("native_with_thread", "fs_mmap", with_thread),
-        ("wasm", "wasm", Options::new()),
-        ("sandboxed", "sandboxed", Options::new()),
-    ];
-    logs.into_iter().flat_map(|(log, subject, options)| {
-        let kind = SUBJECTS.iter().find(|it| it.name == subject).unwrap();
+/// The name of each test, its engine, and its program.
+fn tests() -> impl Iterator<Item = (String, proglog_tests::subject::OpenDirectory, Scenario)> {
+    let has_threads = |name| ["fs_mmap", "wasm", "sandboxed"].contains(&name);
+    let kinds = SUBJECTS.into_iter().filter(move |it| has_threads(it.name));
+    let for_all = kinds.chain([MAPPED]).flat_map(|kind| {
         let open = kind.open_directory().unwrap();
-        SCENARIOS.map(|it| (format!("{}::{log}", it.0), open, options.clone(), it))
-    })
+        FOR_ALL.map(|it| (format!("forks::{}::{}", it.0, kind.name), open, it))
+    });
+    let open = MAPPED.open_directory().unwrap();
+    for_all.chain(FOR_ONE.map(|it| (format!("forks::{}", it.0.replace(' ', "")), open, it)))
 }
 
 /// If this process was started as the child, runs its scenario and exits. Otherwise does nothing.
 pub(crate) fn run_child() {
     let Ok(child) = env::var(CHILD) else { return };
     let (name, directory) = child.split_once(' ').unwrap();
-    if let Some((_, program)) = NATIVE.iter().find(|it| it.0 == name) {
-        program(directory);
-        process::exit(0);
-    }
-    let (_, open, options, (_, program)) = tests().find(|it| it.0 == name).unwrap();
-    program(&|| open(Path::new(directory), Mode::Write, options.clone()));
+    let (_, open, (_, program)) = tests().find(|it| it.0 == name).unwrap();
+    let directory = Path::new(directory);
+    program(&Site { directory, open });
     process::exit(0);
 }
 
 pub(crate) fn trials() -> impl Iterator<Item = Trial> {
-    let names = tests()
-        .map(|it| it.0)
-        .chain(NATIVE.map(|it| it.0.to_owned()));
-    names.map(|name| {
+    tests().map(|(name, ..)| {
         Trial::test(name.clone(), move || {
             let directory = TempDir::new()?;
             let child = format!("{name} {}", directory.path().display());
@@ -277,7 +448,7 @@ pub(crate) fn trials() -> impl Iterator<Item = Trial> {
                 .output()?;
             assert_eq!(String::from_utf8_lossy(&ended.stderr), "");
             assert!(ended.status.success());
-            let log = proglog::Log::open(&directory, Options::new())?;
+            let log = Log::open(&directory, Options::new())?;
             assert_eq!(log.scan(..).map(Result::unwrap).count() as u64, RECORDS);
             assert!(
                 log.recovery_report().segments.is_empty(),

@@ -249,7 +249,7 @@ impl<B: Backend> Log<B> {
     #[doc(hidden)]
     #[expect(clippy::await_holding_lock, reason = "only rewrites need that lock")]
     pub async fn compact_in_steps(&self, compaction: &Compaction) -> Result<Compacted> {
-        self.shared.finish_queued_async();
+        self.shared.finish_queued_async()?;
         let shared = &self.shared;
         shared.status.check_writable()?;
         let (_rewriting, truncations) = shared.rewriter.lock_and_watch();

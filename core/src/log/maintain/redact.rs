@@ -48,7 +48,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn redact(&self, offset: Offset) -> Result<bool> {
-        let truncations = self.shared.subscribers.watch_truncations();
+        let truncations = self.shared.status.watch_truncations();
         finish(self.redact_unless_truncated(offset, &truncations))
     }
 
@@ -57,7 +57,7 @@ impl<B: Backend> Log<B> {
     /// The redaction applies to the record that has `offset` now, even if the log is truncated before the first step.
     #[doc(hidden)]
     pub fn redact_in_steps(&self, offset: Offset) -> impl Future<Output = Result<bool>> + use<B> {
-        let (log, truncations) = (self.clone(), self.shared.subscribers.watch_truncations());
+        let (log, truncations) = (self.clone(), self.shared.status.watch_truncations());
         async move { log.redact_unless_truncated(offset, &truncations).await }
     }
 
@@ -67,7 +67,7 @@ impl<B: Backend> Log<B> {
         offset: Offset,
         truncations: &Truncation,
     ) -> Result<bool> {
-        self.shared.finish_queued_async();
+        self.shared.finish_queued_async()?;
         let shared = &self.shared;
         shared.status.check_writable()?;
         let _rewriting = shared.rewriter.lock();
@@ -169,7 +169,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn apply_gaps(&self, gaps: &[Gap]) -> Result<u64> {
-        self.shared.finish_queued_async();
+        self.shared.finish_queued_async()?;
         let shared = &self.shared;
         shared.status.check_writable()?;
         if gaps.windows(2).any(|pair| pair[0].last >= pair[1].first) {

@@ -40,7 +40,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn enforce_retention(&self) -> Result<()> {
-        self.shared.finish_queued_async();
+        self.shared.finish_queued_async()?;
         Ok(self.shared.retainer.enforce_on_request()?)
     }
 
@@ -67,7 +67,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn enforce_retention_with(&self, retention: &Retention, now_ms: Option<u64>) -> Result<()> {
-        self.shared.finish_queued_async();
+        self.shared.finish_queued_async()?;
         let now_ms = now_ms.or_else(|| self.shared.directory.options().clock.now_ms());
         let shared = &self.shared;
         Ok(shared
@@ -96,6 +96,7 @@ impl<B: Backend> Log<B> {
     /// ```
     pub fn retained_from(&self, retention: &Retention, now_ms: Option<u64>) -> Result<Offset> {
         let now_ms = now_ms.or_else(|| self.shared.directory.options().clock.now_ms());
+        self.shared.status.check_owner()?;
         let (shared, mut retries) = (&self.shared, Retries::default());
         loop {
             let list = shared.segments.list_owned();
@@ -112,7 +113,7 @@ impl<B: Backend> Log<B> {
     /// Seals the active segment, unless it is empty, so that retention can remove it. Only the wasm module uses this.
     #[doc(hidden)]
     pub fn roll(&self) -> Result<()> {
-        self.shared.finish_queued_async();
+        self.shared.finish_queued_async()?;
         self.shared.status.check_writable()?;
         // On a full disk, this keeps the buffered records, whereas a failed sync would poison the log.
         let writer = &self.shared.writer;
@@ -126,6 +127,7 @@ impl<B: Backend> Log<B> {
     /// the clock is trusted. After a large jump ahead, the clock is distrusted for an hour: see `AgeClock`.
     #[must_use]
     pub fn clock_ahead(&self) -> Option<Duration> {
+        self.shared.status.check_owner().ok()?;
         self.shared.retainer.clock_ahead()
     }
 }

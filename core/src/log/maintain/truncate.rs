@@ -31,7 +31,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn truncate_before(&self, offset: Offset) -> Result<()> {
-        self.shared.finish_queued_async();
+        self.shared.finish_queued_async()?;
         Ok(self.shared.truncator.truncate_before(offset)?)
     }
 
@@ -58,7 +58,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn truncate_after(&self, offset: Offset) -> Result<()> {
-        self.shared.finish_queued_async();
+        self.shared.finish_queued_async()?;
         Ok(self.shared.truncator.truncate_after(offset)?)
     }
 
@@ -80,7 +80,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn reset(&self) -> Result<()> {
-        self.shared.finish_queued_async();
+        self.shared.finish_queued_async()?;
         Ok(self.shared.truncator.reset()?)
     }
 }

@@ -41,6 +41,7 @@ impl<B: Backend> Log<B> {
         checker: &Checker<B>,
         seen: &mut dyn FnMut(&SegmentReport),
     ) -> Result<Report, BoxedError> {
+        self.shared.status.check_owner()?;
         if self.shared.status.is_read_only() {
             self.verify_beside_writer(checker, seen)
         } else {

@@ -256,9 +256,6 @@ impl<B: Backend> Appender<B> {
     /// Counts the appended bytes, and passes on the store's request for more mapped memory.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
     fn after_append(&self, writer: &mut WriterState<B>, end: Offset, bytes: u64) {
-        if !self.status.owner().is_current() && bytes > 0 {
-            self.scheduler.claim();
-        }
         self.writer.count_append(writer, end, bytes);
         if let Some((start, bytes)) = writer.active().take_map_request() {
             let segment = Arc::clone(writer.active().files());

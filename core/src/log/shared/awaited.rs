@@ -37,20 +37,17 @@ impl<B: Backend> AwaitedAppends<B> {
         options: AppendOptions,
     ) -> Arc<Outcome> {
         let outcome = Arc::<Outcome>::default();
+        if self.directory.status().is_inherited() {
+            // The future fails by itself.
+            return outcome;
+        }
         let mut append = Some(Queued::new(records, options, &outcome));
-        // Claim the log now, or a forked child's close would not wait for this append. An empty batch claims nothing.
-        let owner = self.directory.status().owner();
-        if !owner.is_current() && !records.is_empty() {
-            self.scheduler.claim();
-        }
-        if owner.is_current() {
-            self.scheduler.sealer().submit(|has_appends| {
-                *has_appends = true;
-                if let Some(append) = append.take() {
-                    self.queue.push(append);
-                }
-            });
-        }
+        self.scheduler.sealer().submit(|has_appends| {
+            *has_appends = true;
+            if let Some(append) = append.take() {
+                self.queue.push(append);
+            }
+        });
         if let Some(mut append) = append {
             let appended = if self.scheduler.sealer().lock().is_stopped {
                 let poisoned = self.directory.status().check_poisoned().err();

@@ -180,7 +180,7 @@ fn run_sealer(log: &Shared<FsBackend>) {
         inbox.tasks = false;
         let stop = inbox.is_stopped;
         drop(inbox);
-        log.finish_queued_async();
+        log.awaited.queue.finish(&log.appender);
         if stop {
             return;
         }

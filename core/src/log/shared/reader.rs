@@ -53,6 +53,7 @@ impl<B: Backend> Reader<B> {
 
     #[inline]
     pub(crate) fn read(&self, offset: Offset) -> Result<Record, BoxedError> {
+        self.status.check_owner()?;
         let list = self.segments.list();
         if let Some(entry) = list.entry_of(offset)
             && let Some(segment) = &*entry.files()
@@ -75,6 +76,7 @@ impl<B: Backend> Reader<B> {
         offset: Offset,
         mut read: impl FnMut(&SegmentFiles<B::File>) -> Result<T, BoxedError>,
     ) -> Result<T, BoxedError> {
+        self.status.check_owner()?;
         let mut retries = Retries::default();
         loop {
             let list = self.segments.list_owned();
@@ -103,6 +105,7 @@ impl<B: Backend> Reader<B> {
         mut from: Offset,
         mut read: impl FnMut(&SegmentFiles<B::File>, Offset) -> Result<T, BoxedError>,
     ) -> Result<Option<T>, BoxedError> {
+        self.status.check_owner()?;
         if from == self.segments.list().next_offset() {
             return Ok(None);
         }
@@ -119,6 +122,9 @@ impl<B: Backend> Reader<B> {
 
     /// Returns a summary of each segment. A segment that cannot be opened has `store_bytes` 0.
     pub(crate) fn summaries(&self) -> Vec<SegmentSummary> {
+        if self.status.is_inherited() {
+            return Vec::new();
+        }
         let mut retries = Retries::default();
         loop {
             let list = self.segments.list_owned();
@@ -207,6 +213,7 @@ impl<B: Backend> Reader<B> {
     /// Finds the first record with a timestamp of at least `timestamp_ms`. Records without a timestamp count as having
     /// the timestamp of the next record that has one. Returns the next offset if there is no such record.
     pub(crate) fn first_since(&self, timestamp_ms: u64) -> Result<Offset, BoxedError> {
+        self.status.check_owner()?;
         let mut retries = Retries::default();
         loop {
             let list = self.segments.list_owned();

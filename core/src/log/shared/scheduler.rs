@@ -79,14 +79,6 @@ impl<B: Backend> Scheduler<B> {
         &self.worker
     }
 
-    /// Makes a forked child the log's owner, and starts the worker again for the timed tasks that the fork has stopped.
-    #[cold]
-    #[inline(never)]
-    pub(crate) fn claim(&self) {
-        self.directory.status().owner().claim();
-        self.worker.submit(|_| ());
-    }
-
     /// Schedules the work that follows the end of a segment. A log without threads does it on the calling thread, which
     /// may hold the rewriter's lock, but no other. If a caller fails before this, the next roll or the close catches up.
     pub(crate) fn after_roll(&self) -> Result<(), BoxedError> {

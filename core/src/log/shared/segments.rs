@@ -273,7 +273,6 @@ impl<B: Backend> Segments<B> {
     /// Closes the first `count` segments of `old`, which the current list no longer has. Waits for a thread that is
     /// opening one, because it may write the index.
     pub(crate) fn close_first(&self, old: &SegmentList<B>, count: usize) {
-        // Removing nothing must not make a forked child the owner.
         if count == 0 {
             return;
         }
@@ -315,7 +314,6 @@ impl<B: Backend> Segments<B> {
     }
 
     fn begin_removal(&self) -> Removal<'_, B> {
-        self.status.owner().claim();
         let (opened, removals) = (lock(&self.opened), &*self.removals);
         removals.0.fetch_add(1, AcqRel);
         Removal { opened, removals }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::subscribers::Subscribers;
+use super::subscribers::{Subscribers, Truncation};
 use crate::{
     Error, Result,
     error::BoxedError,
@@ -12,14 +12,14 @@ use crate::{
             AtomicBool,
             Ordering::{Acquire, Release},
         },
-        process::OwningProcess,
+        process::{OwningProcess, inherited},
     },
 };
 
 /// Whether a log is read-only, poisoned or closed. Poisoning and the end of a close wake the subscriptions.
 pub(crate) struct Status {
     read_only: bool,
-    /// The process that has opened the log, or a forked child that has since appended or removed records.
+    /// The process that has opened the log.
     owner: OwningProcess,
     /// The error that poisoned the log, if any. After it, the contents of the files are unknown, so the log refuses
     /// every change until it is opened again. Published records can still be read.
@@ -52,9 +52,28 @@ impl Status {
         self.read_only
     }
 
+    /// Returns whether this is a forked child's copy of a writable log. A read-only log has no threads that a fork could
+    /// lose, and no lock on its directory, so a child can use it.
     #[inline]
-    pub(crate) fn owner(&self) -> &OwningProcess {
-        &self.owner
+    pub(crate) fn is_inherited(&self) -> bool {
+        !self.owner.is_current() && !self.read_only
+    }
+
+    /// Fails if the log [is inherited](Status::is_inherited). Every call must pass this before it takes a lock.
+    #[inline]
+    pub(crate) fn check_owner(&self) -> Result<(), BoxedError> {
+        match self.is_inherited() {
+            true => Err(inherited()),
+            false => Ok(()),
+        }
+    }
+
+    /// Like [`Subscribers::watch_truncations`], for calls that cannot fail. An inherited log is never truncated.
+    pub(crate) fn watch_truncations(&self) -> Arc<Truncation> {
+        match self.is_inherited() {
+            true => Subscribers::default().watch_truncations(),
+            false => self.subscribers.watch_truncations(),
+        }
     }
 
     #[inline]
@@ -105,7 +124,7 @@ impl Status {
 
     /// Returns whether the log may make a change that nobody has asked for, such as correcting an index during a read.
     pub(crate) fn may_write(&self) -> bool {
-        !self.read_only && !self.is_poisoned() && !self.is_closed() && self.owner.is_current()
+        !self.read_only && !self.is_poisoned() && !self.is_closed()
     }
 
     #[inline]

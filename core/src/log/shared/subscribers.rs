@@ -170,10 +170,6 @@ mod waiting {
     use std::{sync::Arc, task::Waker};
 
     use super::{Subscribers, lock};
-    use crate::sync::atomic::{
-        Ordering::{Relaxed, SeqCst},
-        fence,
-    };
     #[cfg(not(target_family = "wasm"))]
     use crate::sync::{
         Instant,
@@ -183,6 +179,13 @@ mod waiting {
         },
         thread::{self, Thread},
     };
+    use crate::sync::{
+        atomic::{
+            Ordering::{Relaxed, SeqCst},
+            fence,
+        },
+        process::OwningProcess,
+    };
 
     /// The registration of a waker, which is woken at most once. After registering, the caller must check for new
     /// records once more before it sleeps.
@@ -190,6 +193,7 @@ mod waiting {
     pub struct Waiting {
         subscribers: Arc<Subscribers>,
         number: u64,
+        process: OwningProcess,
     }
 
     impl Waiting {
@@ -205,6 +209,7 @@ mod waiting {
             Self {
                 subscribers: Arc::clone(subscribers),
                 number,
+                process: OwningProcess::default(),
             }
         }
 
@@ -234,6 +239,9 @@ mod waiting {
 
     impl Drop for Waiting {
         fn drop(&mut self) {
+            if !self.process.is_current() {
+                return;
+            }
             let subscribers = &self.subscribers;
             let mut wakers = lock(&subscribers.wakers);
             let left = wakers.position(self.number);

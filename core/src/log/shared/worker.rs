@@ -11,9 +11,7 @@ use crate::sync::{
         AtomicBool,
         Ordering::{Acquire, Release},
     },
-    lock,
-    process::OwningProcess,
-    thread,
+    lock, thread,
     thread::JoinHandle,
 };
 
@@ -36,7 +34,6 @@ pub(crate) struct Inbox<T> {
     /// Whether the thread must end, and no other may start.
     pub(crate) is_stopped: bool,
     thread: Option<JoinHandle<()>>,
-    process: OwningProcess,
 }
 
 impl<T> Worker<T> {
@@ -89,14 +86,7 @@ impl<T> Worker<T> {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Inbox<T>> {
-        let mut inbox = lock(&self.inbox);
-        if !inbox.process.is_current() {
-            // A forked child lacks the thread, so it cannot join it, and has to start its own.
-            inbox.process.claim();
-            std::mem::forget(inbox.thread.take());
-            self.is_running.store(false, Release);
-        }
-        inbox
+        lock(&self.inbox)
     }
 }
 

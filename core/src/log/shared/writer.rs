@@ -158,7 +158,6 @@ impl<B: Backend> Writer<B> {
             return Ok(false);
         }
         self.segments.list().require_memory_to_copy()?;
-        self.status.owner().claim();
         let base = gap.map_or(writer.active.next_offset(), |gap| gap.next());
         let (next, list) = self.directory.write_retryable(|backend| {
             let create = || Segment::create(backend, base, self.directory.options());
@@ -262,7 +261,7 @@ impl<B: Backend> Writer<B> {
         let verified = if self.status.may_write() {
             (self.directory).write_retryable(|backend| active.verify_index(backend))?
         } else if !self.status.is_read_only() && !self.status.is_closed() {
-            // A scan would find records that readers must not see: those whose sync failed, or a parent process's.
+            // A scan would find records that readers must not see: those whose sync failed.
             return Ok(Arc::clone(active.files()));
         } else {
             let next = active.files().next_offset();

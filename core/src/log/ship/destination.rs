@@ -103,7 +103,7 @@ impl<B: Backend> Destination for Log<B> {
                     .producer(&shipment.source.0, record.offset().0)
             });
             let records = Vec::from_iter(records);
-            self.shared.append_queued_async();
+            self.shared.append_queued_async()?;
             let synced = Durability::Synced.into();
             let appended = match self
                 .shared

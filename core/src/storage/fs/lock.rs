@@ -72,11 +72,6 @@ impl DirectoryLock {
         Self { lock, process }
     }
 
-    /// Releases the lock, also for the processes that share it.
-    pub(super) fn release(self) {
-        self.process.claim();
-    }
-
     /// Returns whether the lock is known to keep out writers on other machines and mounts too.
     pub(super) fn keeps_out_all(&self) -> bool {
         self.lock.keeps_out_all()

@@ -11,7 +11,7 @@ use super::{Fault, Guest, Result, returned};
 use crate::{
     Error, ErrorKind,
     files::range_of,
-    module::Runtime,
+    module::ticker,
     ticker,
     wasi::{GUEST_PATH, State, bytes_of},
 };
@@ -42,8 +42,7 @@ impl Guest {
         export: impl FnOnce(&Exports) -> &TypedFunc<P, R>,
         params: P,
     ) -> Result<R> {
-        let runtime = Runtime::get().map_err(Fault::Broken)?;
-        let _call = runtime.ticker.call();
+        let _call = ticker().map_err(Fault::Broken)?.call();
         let timeout = self.limits.call_timeout;
         self.store.set_epoch_deadline(ticker::epochs(timeout));
         let function = export(&self.exports);

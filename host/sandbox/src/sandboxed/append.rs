@@ -164,7 +164,7 @@ impl Log {
         options: impl Into<AppendOptions>,
     ) -> Result<Range<Offset>> {
         let append = |guest: &mut Guest, how| guest.append_drafts(drafts, how);
-        self.append_encoded(options.into(), append, |offsets| !offsets.is_empty())
+        self.append_encoded(options.into(), append)
     }
 
     /// Appends encoded records unchanged, if it can, like [`proglog::Log::append_verbatim`].
@@ -180,7 +180,7 @@ impl Log {
         // The guest is not asked if the expected offset is wrong.
         self.shared().inspect(|log| log.runner.check_open())?;
         let append = |guest: &mut Guest, how| guest.append_unchanged(drafts, how);
-        self.append_encoded(options.into(), append, Option::is_some)
+        self.append_encoded(options.into(), append)
     }
 
     pub(super) fn append_records(
@@ -188,30 +188,22 @@ impl Log {
         records: &[NewRecord<'_>],
         how: AppendOptions,
     ) -> Result<Range<Offset>> {
-        let appended = self.shared().append(|log| {
+        self.shared().append(|log| {
             log.append(records, how).map_err(|e| match e.kind() {
                 ErrorKind::TooLarge => too_large(records, log, &e).unwrap_or(e),
                 _ => e,
             })
-        });
-        self.arm_retainer();
-        appended
+        })
     }
 
     fn append_encoded<T>(
         &self,
         how: AppendOptions,
         append: impl FnOnce(&mut Guest, AppendOptions) -> Result<T, Fault>,
-        has_written: fn(&T) -> bool,
     ) -> Result<T> {
         self.shared().append(|log| {
-            let appended = log.extend(|guest| {
-                let appended = guest.with_ticket(how, append)?;
-                log.runner.claim_if(has_written(&appended.0));
-                Ok(appended)
-            })?;
+            let appended = log.extend(|guest| guest.with_ticket(how, append))?;
             log.sync_later(how.durability);
-            self.arm_retainer();
             Ok(appended)
         })
     }
@@ -224,18 +216,7 @@ impl Log {
     ) -> Appending<T> {
         let appending = self.shared().awaited.enqueue(records, how, output);
         self.handle.appender.arm();
-        self.arm_retainer();
         appending
-    }
-
-    /// Starts timed retention again in a forked child that has taken over the log.
-    #[inline]
-    fn arm_retainer(&self) {
-        if let (Some(timer), Some(log)) = (&self.handle.retainer, &self.shared().writer)
-            && log.runner.owner.is_current()
-        {
-            timer.arm();
-        }
     }
 }
 

@@ -127,7 +127,7 @@ impl Log {
     /// Those of [`proglog::Log::remove`].
     pub fn remove(self) -> Result<()> {
         let (shared, _wakes) = (self.shared(), Postponed::begin());
-        shared.awaited.finish(shared);
+        shared.finish_queued()?;
         shared.inspect(|log| log.runner.remove())
     }
 

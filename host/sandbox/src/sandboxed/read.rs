@@ -96,7 +96,7 @@ impl Log {
         let (shared, _wakes) = (self.shared(), Postponed::begin());
         match self.is_read_only() {
             true => shared.wasm.refresh().map_err(|e| shared.error(e)),
-            false => Ok(()),
+            false => shared.wasm.inner.check_owner(),
         }
     }
 

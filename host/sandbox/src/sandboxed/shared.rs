@@ -58,6 +58,7 @@ impl Shared {
     /// Runs a call that works on any log, even a closed or poisoned one.
     #[inline]
     pub(super) fn inspect<T>(&self, call: impl FnOnce(&GuestLog) -> crate::Result<T>) -> Result<T> {
+        self.wasm.inner.check_owner()?;
         let result = match &self.writer {
             Some(log) => call(log),
             // A refresh replaces the guest of a read-only log if its directory was replaced.
@@ -68,14 +69,22 @@ impl Shared {
 
     /// Runs a call that changes the log, after the awaited appends have ended.
     pub(super) fn change<T>(&self, call: impl FnOnce(&GuestLog) -> crate::Result<T>) -> Result<T> {
-        self.awaited.finish(self);
+        self.finish_queued()?;
         self.write(call)
+    }
+
+    /// Ends the awaited appends.
+    pub(super) fn finish_queued(&self) -> Result<()> {
+        self.wasm.inner.check_owner()?;
+        self.awaited.finish(self);
+        Ok(())
     }
 
     /// Runs an append after the awaited ones. It can share their sync.
     #[inline]
     pub(super) fn append<T>(&self, call: impl FnOnce(&GuestLog) -> crate::Result<T>) -> Result<T> {
         if self.awaited.bytes() != 0 {
+            self.wasm.inner.check_owner()?;
             self.awaited.append_queued(self);
         }
         self.write(call)
@@ -86,7 +95,7 @@ impl Shared {
     pub(super) fn write<T>(&self, call: impl FnOnce(&GuestLog) -> crate::Result<T>) -> Result<T> {
         let _wakes = Postponed::begin();
         self.inspect(|log| {
-            log.runner.check_host_state()?;
+            log.runner.check_poisoned().map_err(|e| e.as_poison())?;
             call(log).map_err(|e| match e.kind() {
                 // After another thread's trap, the call has reached a guest that only reads.
                 ErrorKind::ReadOnly => log.runner.check_open().err().unwrap_or(e),
@@ -96,14 +105,13 @@ impl Shared {
     }
 
     pub(super) fn close(&self) -> Result<()> {
+        // A forked child must not trim or unlock its parent's files, nor wait for the threads that the fork has lost.
+        if self.wasm.inner.is_inherited() {
+            return Ok(());
+        }
         let _wakes = Postponed::begin();
-        self.inspect(|log| {
-            // A forked child leaves the queue to its parent, unless it has added to it.
-            if self.awaited.is_of_this_process() {
-                self.awaited.finish(self);
-            }
-            log.runner.close_but_read()
-        })
+        self.finish_queued()?;
+        self.inspect(|log| log.runner.close_but_read())
     }
 
     /// Carries out the awaited appends. Poisons the log if a clock or a waker panics, so that no future waits for ever.

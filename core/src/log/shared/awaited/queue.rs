@@ -44,8 +44,8 @@ pub struct AppendQueue<P> {
     queued: Mutex<Queue>,
     /// The memory of all these appends. It is 0 only if there is no append.
     bytes: AtomicU64,
-    /// The process that has last added an append.
-    process: OwningProcess,
+    /// The process that has opened the log.
+    pub(crate) process: OwningProcess,
 }
 
 #[derive(Default)]
@@ -67,6 +67,15 @@ impl<P> Default for AppendQueue<P> {
     }
 }
 
+impl<P> Drop for AppendQueue<P> {
+    fn drop(&mut self) {
+        if !self.process.is_current() {
+            // Dropping the parent's appends would lock their futures, and wake their tasks.
+            mem::forget((mem::take(&mut self.appended), mem::take(&mut self.queued)));
+        }
+    }
+}
+
 impl<P> fmt::Debug for AppendQueue<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AppendQueue").finish_non_exhaustive()
@@ -80,13 +89,7 @@ impl<P> AppendQueue<P> {
         self.bytes.load(Acquire)
     }
 
-    /// Returns `false` in a forked child that has added no append.
-    pub fn is_of_this_process(&self) -> bool {
-        self.process.is_current()
-    }
-
     pub(crate) fn push(&self, mut append: Queued) {
-        self.process.claim();
         self.bytes.fetch_add(append.bytes(), Relaxed);
         let mut queue = lock(&self.queued);
         if let Some((outcome, kind)) = &queue.refused

@@ -40,8 +40,8 @@ impl Model {
                 self.awaited.push((outcome, next, durability));
                 self.values.push(value);
             }
-            7 => log.shared.append_queued_async(),
-            8 => log.shared.finish_queued_async(),
+            7 => log.shared.append_queued_async().unwrap(),
+            8 => log.shared.finish_queued_async().unwrap(),
             9 => {
                 // A failed awaited append stops only the awaited ones after it.
                 let in_place = AppendOptions::from(durability).expected_next_offset(next as u64);

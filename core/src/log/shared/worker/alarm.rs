@@ -8,25 +8,24 @@ use std::{
 };
 
 use super::Worker;
-use crate::sync::{Condvar, Instant, Mutex, lock, process::OwningProcess, thread};
+use crate::sync::{
+    Condvar, Instant, Mutex, lock,
+    process::{OwningProcess, PerProcess},
+    thread,
+};
 
 /// The pause after a worker's thread could not be started.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 crate::sync::statics! {
-    static ALARMS: Mutex<Alarms> = Mutex::new(Alarms {
-        workers: BTreeMap::new(),
-        count: 0,
-        ringing_in: None,
-    });
-    static CHANGED: Condvar = Condvar::new();
+    static ALARMS: PerProcess<(Mutex<Alarms>, Condvar)> = PerProcess::new(Default::default);
 }
 
+#[derive(Default)]
 struct Alarms {
     workers: BTreeMap<Key, Wake>,
     count: u64,
-    /// The process in which the thread runs, if it does.
-    ringing_in: Option<OwningProcess>,
+    has_thread: bool,
 }
 
 /// Wakes a worker. Returns `false` if that must be tried again.
@@ -36,7 +35,7 @@ type Wake = Box<dyn Fn() -> bool + Send>;
 type Key = (Instant, u64);
 
 /// An alarm that is set. Dropping it cancels it.
-pub(crate) struct Alarm(Key);
+pub(crate) struct Alarm(Key, OwningProcess);
 
 impl Alarm {
     /// Wakes a worker after `wait`. Returns `None` if no thread can be started for that.
@@ -44,38 +43,39 @@ impl Alarm {
         let worker = Arc::downgrade(worker);
         let wake = |worker: Arc<Worker<T>>| worker.submit(|_| ()) || worker.lock().is_stopped;
         let wake = Box::new(move || worker.upgrade().is_none_or(wake));
-        let mut alarms = lock(&ALARMS);
+        let (alarms, changed) = ALARMS.get();
+        let mut alarms = lock(alarms);
         let key = (Instant::now().checked_add(wait)?, alarms.count);
-        if !(alarms.ringing_in.as_ref()).is_some_and(OwningProcess::is_current) {
-            // In a forked child, these alarms belong to the parent's logs.
-            alarms.workers.clear();
+        if !alarms.has_thread {
             thread::Builder::new()
                 .name("proglog-alarm".to_owned())
                 .spawn(ring)
                 .ok()?;
-            alarms.ringing_in = Some(OwningProcess::default());
+            alarms.has_thread = true;
         }
         alarms.count += 1;
         alarms.workers.insert(key, wake);
-        CHANGED.notify_one();
-        Some(Self(key))
+        changed.notify_one();
+        Some(Self(key, OwningProcess::default()))
     }
 }
 
 impl Drop for Alarm {
     fn drop(&mut self) {
-        if lock(&ALARMS).workers.remove(&self.0).is_some() {
-            CHANGED.notify_one();
+        let (alarms, changed) = ALARMS.get();
+        if self.1.is_current() && lock(alarms).workers.remove(&self.0).is_some() {
+            changed.notify_one();
         }
     }
 }
 
 fn ring() {
-    let mut locked = lock(&ALARMS);
+    let (alarms, changed) = ALARMS.get();
+    let mut locked = lock(alarms);
     while let Some(first) = locked.workers.first_entry() {
         let wait = first.key().0.saturating_duration_since(Instant::now());
         if !wait.is_zero() {
-            let woken = CHANGED.wait_timeout(locked, wait);
+            let woken = changed.wait_timeout(locked, wait);
             locked = woken.unwrap_or_else(PoisonError::into_inner).0;
             continue;
         }
@@ -85,7 +85,7 @@ fn ring() {
         while !wake() {
             thread::sleep(RETRY_AFTER);
         }
-        locked = lock(&ALARMS);
+        locked = lock(alarms);
     }
-    locked.ringing_in = None;
+    locked.has_thread = false;
 }
