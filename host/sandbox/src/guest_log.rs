@@ -7,11 +7,13 @@ use std::{
         Arc, Mutex, MutexGuard, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use proglog::{
     AppendOptions, Backend, Durability, Frames, GapCause, Location, NewRecord, Offset, Options,
-    Record, Retention, embed::Postponed,
+    Record, Retention,
+    embed::{Postponed, retention_interval},
 };
 use proglog_engine::{
     failed, forward, lock,
@@ -35,6 +37,8 @@ use crate::{Error, ErrorKind, Mode, Result};
 
 pub(super) struct GuestLog {
     timer: Option<Timer>,
+    /// Removes the records that expire while the log is idle.
+    retainer: Option<Timer>,
     pub(super) runner: Arc<Runner>,
     pub(super) store_reader: StoreReader,
 }
@@ -46,7 +50,7 @@ pub(super) struct PendingAppend<T = Range<Offset>> {
     has_rolled: bool,
 }
 
-/// Runs calls in the guest. Shared by the log and its sync timer.
+/// Runs calls in the guest. Shared by the log and its timers.
 pub(super) struct Runner {
     /// The main guest, or `None` if it broke and a replacement could not be started.
     pub(super) guest: Mutex<Option<Box<Guest>>>,
@@ -117,12 +121,26 @@ impl Opener for GuestOpener {
                 runner.report_later(runner.sync())
             })
         });
+        let age_max = options.retention.age_max.filter(|_| mode == Mode::Write);
         Ok(GuestLog {
             timer,
+            retainer: age_max.map(|age_max| start_retainer(Arc::clone(&runner), age_max)),
             runner,
             store_reader: StoreReader::default(),
         })
     }
+}
+
+fn start_retainer(runner: Arc<Runner>, age_max: Duration) -> Timer {
+    // Records may have expired while the log was closed.
+    runner.after_roll();
+    let enforce = move || {
+        let enforced = (runner.check_open()).and_then(|()| runner.enforce_guarded());
+        runner.report_later(enforced);
+    };
+    let timer = Timer::new("proglog-retain", retention_interval(age_max), enforce).repeating();
+    timer.arm();
+    timer
 }
 
 impl GuestLog {
@@ -209,6 +227,8 @@ impl GuestLog {
         }
         if pending.has_rolled {
             self.runner.after_roll();
+            // Try again if its thread could not be started.
+            self.retainer.iter().for_each(Timer::arm);
         }
         Ok(pending.output)
     }
@@ -276,8 +296,13 @@ impl OpenLog for GuestLog {
     /// Closes the log cleanly, so that it can be reopened without recovery. If the previous guest broke, starts a new
     /// guest to do the closing.
     fn close(self) -> Result<()> {
-        let Self { timer, runner, .. } = self;
-        drop(timer);
+        let Self {
+            timer,
+            retainer,
+            runner,
+            ..
+        } = self;
+        drop((timer, retainer));
         runner.enforce_if_due();
         // If the guest breaks here, its replacement does the closing.
         let end = runner.call(Guest::end).or_else(|_| runner.call(Guest::end));

@@ -140,7 +140,8 @@ impl WasmLog {
     /// until the log is closed or dropped. In [`Mode::Read`] nothing is ever written.
     ///
     /// A thread named `proglog-sync` implements [`Options::sync_interval`]; it starts on first use.
-    /// [`Options::retention`] is enforced by each append that begins a new segment, before it returns.
+    /// [`Options::retention`] is enforced by each append that begins a new segment, before it returns. With a maximum
+    /// age, it is also enforced on opening, and from time to time by a thread named `proglog-retain`.
     /// [`Options::verify`] has no effect, because it applies only to memory-mapped files, which the module does not
     /// use. [`Options::open_segments_max`] is limited to 64.
     ///

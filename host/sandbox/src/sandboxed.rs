@@ -64,8 +64,6 @@ pub struct Log {
 struct Handle {
     /// Carries out the awaited appends.
     appender: Timer,
-    /// Removes expired records from time to time.
-    retainer: Option<Timer>,
     shared: Arc<Shared>,
 }
 

@@ -2,10 +2,7 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use proglog::{
-    FsBackend, Options, Repair, Result,
-    embed::{Postponed, retention_interval},
-};
+use proglog::{FsBackend, Options, Repair, Result, embed::Postponed};
 
 use super::{Handle, Limits, Log, shared::Shared};
 use crate::{
@@ -90,7 +87,6 @@ impl Log {
                 limits.memory_bytes_max
             )));
         }
-        let age_max = options.retention.age_max.filter(|_| mode == Mode::Write);
         let open = || {
             let opener = GuestOpener::of_log(directory, &options, limits, Contract::Library)?;
             if mode == Mode::Write {
@@ -103,7 +99,6 @@ impl Log {
         let append = move || of_thread.finish_awaited();
         let handle = Handle {
             appender: Timer::new("proglog-append", Duration::ZERO, append),
-            retainer: age_max.map(|age_max| start_retainer(Arc::clone(&shared), age_max)),
             shared,
         };
         Ok(Self {
@@ -151,24 +146,6 @@ impl Log {
         let directory = directory.as_ref();
         repair(directory, Mode::Read, &options).map_err(|e| e.into_log_error(directory))
     }
-}
-
-fn start_retainer(shared: Arc<Shared>, age_max: Duration) -> Timer {
-    // Records may have expired while the log was closed.
-    if let Some(log) = &shared.writer {
-        log.runner.after_roll();
-    }
-    // An error matters only if it poisons the log.
-    let enforce = move || {
-        let _ = shared.inspect(|log| {
-            log.runner
-                .check_open()
-                .and_then(|()| log.runner.enforce_guarded())
-        });
-    };
-    let timer = Timer::new("proglog-retain", retention_interval(age_max), enforce).repeating();
-    timer.arm();
-    timer
 }
 
 /// Repairs a log, or only plans that in [`Mode::Read`]. Holds the directory's lock either way.

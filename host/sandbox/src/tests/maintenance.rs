@@ -205,6 +205,18 @@ fn time_passes_where_nothing_is_appended() {
 }
 
 #[test]
+fn an_idle_log_removes_expired_records() {
+    let retention = Retention::new().age_max(Duration::from_millis(100));
+    let logs = both(&Options::new().retention(retention));
+    for (_, log) in &logs {
+        log.append_batch(&[NewRecord::new("x")]).unwrap();
+    }
+    for (_, log) in &logs {
+        threads::wait_until(|| log.lowest_offset() == Ok(Offset(1)));
+    }
+}
+
+#[test]
 fn a_reader_neither_compacts_nor_removes() {
     let directory = directory();
     let retention = Retention::new().bytes_max(1);
