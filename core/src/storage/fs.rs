@@ -24,6 +24,7 @@ pub use server_directory::JournalOwner;
 
 #[cfg(not(unix))]
 use self::lock::DirectoryLock as WriterLock;
+use self::system::uninterrupted;
 #[cfg(unix)]
 use self::writer_lock::WriterLock;
 use super::{
@@ -141,7 +142,7 @@ impl FsBackend {
     /// Fails if the log in a directory has a newer format. For code that uses the directory without opening the log.
     #[doc(hidden)]
     pub fn check_format(directory: &Path) -> Result<()> {
-        let found = fs::symlink_metadata(directory.join(file_names::FORMAT_FILE));
+        let found = system::symlink_metadata(&directory.join(file_names::FORMAT_FILE));
         let has_file = found.is_ok_and(|it| !it.is_dir());
         Ok(file_names::check_format(show(directory), has_file)?)
     }
@@ -158,7 +159,8 @@ impl FsBackend {
         let directory = directory.as_ref();
         #[cfg(not(target_family = "wasm"))]
         server_directory::check_finished(directory)?;
-        let opened = fs::read_dir(directory).and_then(|_| Self::new(directory, 0, None));
+        let opened =
+            uninterrupted(|| fs::read_dir(directory)).and_then(|_| Self::new(directory, 0, None));
         Ok(opened.map_err(|e| Error::io("open directory", show(directory), e))?)
     }
 
@@ -218,7 +220,7 @@ impl FsBackend {
         #[cfg(not(target_family = "wasm"))]
         if path.is_relative()
             && !KEEPS_WORKING_DIRECTORY.load(std::sync::atomic::Ordering::Relaxed)
-            && std::env::current_dir().is_ok_and(|it| it.join(".").is_dir())
+            && std::env::current_dir().is_ok_and(|it| system::is_dir(&it.join(".")))
             && let Ok(absolute) = std::path::absolute(path)
         {
             return absolute;
@@ -368,12 +370,12 @@ impl Backend for FsBackend {
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        system::list(&self.directory)
+        uninterrupted(|| system::list(&self.directory))
     }
 
     fn open(&self, name: &str, access: Access) -> io::Result<FsFile> {
         let path = self.directory.join(name);
-        let found = fs::symlink_metadata(&path);
+        let found = system::symlink_metadata(&path);
         // Check the file type before opening, because opening a pipe would wait for a writer.
         if found.as_ref().is_ok_and(|found| !found.is_file()) {
             let what =
@@ -402,7 +404,7 @@ impl Backend for FsBackend {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         self.require_in_place()?;
-        system::unlink(&self.directory.join(name))
+        uninterrupted(|| system::unlink(&self.directory.join(name)))
     }
 
     fn is_held(&self, name: &str) -> bool {
@@ -411,7 +413,8 @@ impl Backend for FsBackend {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.require_in_place()?;
-        system::rename_unless_open(&self.directory.join(from), &self.directory.join(to))
+        let (from, to) = (self.directory.join(from), self.directory.join(to));
+        uninterrupted(|| system::rename_unless_open(&from, &to))
     }
 
     fn cut(&self, name: &str, bytes: u64) -> io::Result<()> {
@@ -536,7 +539,7 @@ impl FsFile {
 
 impl BackendFile for FsFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.file.metadata()?.len())
+        Ok(system::file_metadata(&self.file)?.len())
     }
 
     fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
@@ -677,22 +680,12 @@ fn require_writable(is_writable: bool) -> io::Result<()> {
     is_writable.then_some(()).ok_or_else(refused)
 }
 
-/// Repeats a call that was interrupted by a signal.
-fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    loop {
-        match call() {
-            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-            done => return done,
-        }
-    }
-}
-
 /// Creates a directory and its missing parents, durably.
 fn make_directory(directory: &Path) -> io::Result<()> {
-    if directory.is_dir() {
+    if system::is_dir(directory) {
         // If it is empty, its creation may have been interrupted before the sync. Under WASI the parent is out of reach.
         #[cfg(not(target_family = "wasm"))]
-        if fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none()) {
+        if matches!(system::is_empty(directory), Ok(true)) {
             use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
             match system::sync_directory(&directory.join("..")) {
                 // Then someone else has created it.
@@ -714,13 +707,13 @@ fn make_directory(directory: &Path) -> io::Result<()> {
 
 /// Creates a directory, unless it exists. If root creates it, it gets the owner of its parent.
 fn create_directory(directory: &Path) -> io::Result<()> {
-    match fs::create_dir(directory) {
-        Err(_) if directory.is_dir() => return Ok(()),
+    match uninterrupted(|| fs::create_dir(directory)) {
+        Err(_) if system::is_dir(directory) => return Ok(()),
         // Do not create a link's target, because its disk may not be mounted.
         #[cfg(not(target_family = "wasm"))]
         Err(error)
-            if !directory.exists()
-                && let Ok(target) = fs::read_link(directory) =>
+            if !system::exists(directory)
+                && let Ok(target) = uninterrupted(|| fs::read_link(directory)) =>
         {
             let (link, target) = (show(directory), show(&target));
             let why =

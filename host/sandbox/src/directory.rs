@@ -14,10 +14,11 @@ use std::{
     },
 };
 
-use cap_std::fs::OpenOptions;
+use cap_std::fs::{DirEntry, OpenOptions};
 use proglog::{
     Access, Backend, BackendFile, FsBackend,
     format::{STORE_SUFFIX, base_in_name},
+    system::uninterrupted,
 };
 use proglog_engine::lock;
 use wasi_common::{
@@ -78,7 +79,8 @@ impl GuestDir {
             Mode::Read => FsBackend::open_read_only(directory)?,
         };
         let failed = |e| proglog_engine::failed("open directory", directory, &e);
-        let entries = Dir::open_ambient_dir(directory, ambient_authority()).map_err(failed)?;
+        let entries = uninterrupted(|| Dir::open_ambient_dir(directory, ambient_authority()))
+            .map_err(failed)?;
         Self::new(mode, Arc::new(host), entries, removals).map_err(failed)
     }
 
@@ -175,10 +177,11 @@ impl GuestDir {
 
     /// Returns the total size of all files in bytes, counting each file as at least [`FILE_BYTES_MIN`].
     pub(super) fn bytes(&self) -> u64 {
-        let entries = self.shared.entries.entries().into_iter().flatten();
-        entries
-            .filter_map(|entry| Some(entry.ok()?.metadata().ok()?.len().max(FILE_BYTES_MIN)))
-            .sum()
+        let entries = self.shared.read_entries().unwrap_or_default();
+        let found = entries
+            .iter()
+            .flat_map(|it| uninterrupted(|| it.metadata()));
+        found.map(|it| it.len().max(FILE_BYTES_MIN)).sum()
     }
 }
 
@@ -210,6 +213,24 @@ impl Shared {
         self.removals.note();
     }
 
+    fn read_entries(&self) -> io::Result<Vec<DirEntry>> {
+        uninterrupted(|| self.entries.entries()?.collect())
+    }
+
+    /// Returns the metadata of a file, without following a link, or else of the directory.
+    async fn stat(&self, name: Option<&str>) -> Result<Filestat, Error> {
+        loop {
+            let stat = match name {
+                Some(name) => self.files.get_path_filestat(name, false).await,
+                None => self.files.get_filestat().await,
+            };
+            match stat {
+                Err(e) if matches!(e.downcast_ref(), Some(Errno::Intr)) => {}
+                stat => return stat.map_err(for_guest),
+            }
+        }
+    }
+
     fn list(&self) -> Result<Vec<ReaddirEntity>, Error> {
         let mut entities = Vec::new();
         let mut add = |name, filetype| {
@@ -224,9 +245,8 @@ impl Shared {
         };
         add(".".to_owned(), FileType::Directory);
         add("..".to_owned(), FileType::Directory);
-        for entry in self.entries.entries()? {
-            let entry = entry?;
-            let file_type = match entry.file_type()? {
+        for entry in self.read_entries()? {
+            let file_type = match uninterrupted(|| entry.file_type())? {
                 it if it.is_file() => FileType::RegularFile,
                 it if it.is_dir() => FileType::Directory,
                 it if it.is_symlink() => FileType::SymbolicLink,
@@ -243,11 +263,11 @@ impl Shared {
     /// Returns whether a regular file exists. Fails for other kinds of files: opening a pipe could block, and a link
     /// could lead outside the directory.
     async fn has_file(&self, path: &str) -> Result<bool, Error> {
-        match self.files.get_path_filestat(path, false).await {
+        match self.stat(Some(path)).await {
             Ok(stat) if stat.filetype == FileType::RegularFile => Ok(true),
             Ok(_) => Err(Error::invalid_argument().context("not a regular file")),
             Err(e) if matches!(e.downcast_ref(), Some(Errno::Noent)) => Ok(false),
-            Err(e) => Err(for_guest(e)),
+            Err(e) => Err(e),
         }
     }
 }
@@ -298,7 +318,7 @@ impl WasiDir for GuestDir {
         let mut options = OpenOptions::new();
         options.read(read).write(writes);
         options.truncate(oflags.contains(OFlags::TRUNCATE));
-        let file = shared.entries.open_with(path, &options);
+        let file = uninterrupted(|| shared.entries.open_with(path, &options));
         let file = Arc::new(shared.host.adopt(file.map_err(for_guest)?.into_std(), path));
         let is_revoked = Arc::clone(&shared.is_revoked);
         *lock(&shared.opened) = Some(OpenFile {
@@ -357,7 +377,7 @@ impl WasiDir for GuestDir {
     }
 
     async fn get_filestat(&self) -> Result<Filestat, Error> {
-        self.shared.files.get_filestat().await.map_err(for_guest)
+        self.shared.stat(None).await
     }
 
     async fn get_path_filestat(&self, path: &str, _follow: bool) -> Result<Filestat, Error> {
@@ -410,8 +430,7 @@ impl WasiDir for GuestDir {
         if let Some(stat) = system::stat_without_times(&self.shared.entries, path) {
             return Ok(stat);
         }
-        let stat = self.shared.files.get_path_filestat(path, false).await;
-        stat.map_err(for_guest)
+        self.shared.stat(Some(path)).await
     }
 }
 

@@ -13,7 +13,7 @@ use std::{
 
 use cap_fs_ext::MetadataExt;
 use cap_std::fs::Metadata;
-use proglog::{BackendFile, FsFile};
+use proglog::{BackendFile, FsFile, system::uninterrupted};
 use wasi_common::{
     Error, WasiFile,
     file::{FileType, Filestat},
@@ -49,7 +49,8 @@ impl WasiFile for GuestFile {
     }
 
     async fn get_filestat(&self) -> Result<Filestat, Error> {
-        let metadata = Metadata::from_file(self.file.as_file()).map_err(for_guest)?;
+        let metadata =
+            uninterrupted(|| Metadata::from_file(self.file.as_file())).map_err(for_guest)?;
         Ok(Filestat {
             device_id: metadata.dev(),
             inode: metadata.ino(),

@@ -5,7 +5,10 @@
 
 use std::io;
 
-use proglog::{Backend, FsBackend, system::MOVES_OPEN_FILES};
+use proglog::{
+    Backend, FsBackend,
+    system::{MOVES_OPEN_FILES, uninterrupted},
+};
 use wasi_common::{file::Filestat, sync::Dir};
 
 /// Whether a failed write is reported to each open file that syncs, and not only to the first.
@@ -13,14 +16,14 @@ pub(super) const TELLS_EACH_OPEN_FILE: bool = cfg!(target_os = "linux");
 
 pub(super) fn remove(directory: &Dir, host: &FsBackend, name: &str) -> io::Result<()> {
     match MOVES_OPEN_FILES {
-        true => directory.remove_file(name),
+        true => uninterrupted(|| directory.remove_file(name)),
         false => host.remove(name),
     }
 }
 
 pub(super) fn rename(directory: &Dir, host: &FsBackend, from: &str, to: &str) -> io::Result<()> {
     match MOVES_OPEN_FILES {
-        true => directory.rename(from, directory, to),
+        true => uninterrupted(|| directory.rename(from, directory, to)),
         false => host.rename(from, to),
     }
 }
@@ -38,7 +41,7 @@ pub(super) fn stat_without_times(directory: &Dir, name: &str) -> Option<Filestat
     use rustix::fs::{AtFlags, FileType as Type, StatxFlags, makedev, statx};
     use wasi_common::file::FileType;
     let wanted = StatxFlags::INO | StatxFlags::TYPE | StatxFlags::NLINK | StatxFlags::SIZE;
-    let found = statx(directory, name, AtFlags::SYMLINK_NOFOLLOW, wanted).ok()?;
+    let found = uninterrupted(|| statx(directory, name, AtFlags::SYMLINK_NOFOLLOW, wanted)).ok()?;
     let filetype = match Type::from_raw_mode(found.stx_mode.into()) {
         Type::RegularFile => FileType::RegularFile,
         Type::Directory => FileType::Directory,

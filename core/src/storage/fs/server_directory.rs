@@ -15,6 +15,9 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
+use super::system::uninterrupted;
+#[cfg(not(target_os = "wasi"))]
+use super::system::{exists, is_dir};
 #[cfg(not(target_os = "wasi"))]
 use crate::{Error, error::BoxedError};
 
@@ -130,12 +133,12 @@ pub(super) fn wait_for_journal(log: &Path) {
     while has_foreign_journal(log) {
         if began.elapsed() > WAIT_MAX {
             // Ignore errors: the request goes with the journal. Any other waiting writer asks again.
-            let _ = std::fs::remove_file(&request);
+            let _ = uninterrupted(|| std::fs::remove_file(&request));
             return;
         }
-        let is_asked = request.exists()
+        let is_asked = exists(&request)
             || is_running()
-                && (super::FsBackend::create_file(&request, 0o666).is_ok() || request.exists());
+                && (super::FsBackend::create_file(&request, 0o666).is_ok() || exists(&request));
         if !is_asked {
             return;
         }
@@ -148,14 +151,14 @@ pub(super) fn wait_for_journal(log: &Path) {
 pub(super) fn has_journal(log: &Path) -> bool {
     let journal = log.join("..").join(JournalOwner::DIRECTORY);
     // A stream that is only in the journal has no `stream.json` yet.
-    let is_stream = || log.join("stream.json").exists() || is_in_streams(log);
-    journal.is_dir() && !super::system::is_empty_and_unlocked(&journal) && is_stream()
+    let is_stream = || exists(&log.join("stream.json")) || is_in_streams(log);
+    is_dir(&journal) && !super::system::is_empty_and_unlocked(&journal) && is_stream()
 }
 
 /// Fails if a log is an unfinished copy, or a stream in one, and this process does not write that copy.
 #[cfg(not(target_os = "wasi"))]
 pub(super) fn check_finished(log: &Path) -> Result<(), BoxedError> {
-    let is_foreign = |copy: &Path| copy.join(CopyOwner::MARK).exists() && !COPIES.contains(copy);
+    let is_foreign = |copy: &Path| exists(&copy.join(CopyOwner::MARK)) && !COPIES.contains(copy);
     if is_foreign(log) || is_foreign(&log.join("..").join("..")) && is_in_streams(log) {
         let refusal = io::Error::other(CopyOwner::REFUSAL);
         return Err(Error::io("open", super::show(log), refusal));
@@ -169,12 +172,12 @@ pub(crate) fn is_in_unfinished_copy(directory: &Path) -> bool {
     // `streams` may be a symbolic link, out of which `..` does not lead back.
     let above = directory.ancestors().nth(2).unwrap_or(directory);
     let marks = [directory, above, &directory.join("../..")].map(|it| it.join(CopyOwner::MARK));
-    marks.iter().any(|it| it.exists())
+    marks.iter().any(|it| exists(it))
 }
 
 #[cfg(not(target_os = "wasi"))]
 fn is_in_streams(log: &Path) -> bool {
-    (log.join("..").canonicalize()).is_ok_and(|it| it.ends_with("streams"))
+    uninterrupted(|| log.join("..").canonicalize()).is_ok_and(|it| it.ends_with("streams"))
 }
 
 /// The canonical paths of directories that this process owns, once for each owner.
@@ -182,7 +185,7 @@ struct Owned(Mutex<Vec<PathBuf>>);
 
 impl Owned {
     fn add(&self, directory: &Path) -> io::Result<PathBuf> {
-        let canonical = directory.canonicalize()?;
+        let canonical = uninterrupted(|| directory.canonicalize())?;
         self.paths().push(canonical.clone());
         Ok(canonical)
     }
@@ -196,7 +199,7 @@ impl Owned {
 
     #[cfg(not(target_os = "wasi"))]
     fn contains(&self, directory: &Path) -> bool {
-        (directory.canonicalize()).is_ok_and(|it| self.paths().contains(&it))
+        uninterrupted(|| directory.canonicalize()).is_ok_and(|it| self.paths().contains(&it))
     }
 
     fn paths(&self) -> MutexGuard<'_, Vec<PathBuf>> {

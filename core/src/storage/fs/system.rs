@@ -4,6 +4,7 @@
 mod address_space;
 #[cfg(not(target_family = "wasm"))]
 mod current;
+mod interrupted;
 #[cfg(unix)]
 mod unix;
 #[cfg(target_os = "wasi")]
@@ -17,6 +18,10 @@ mod windows;
 
 use std::{fs, io, path::Path};
 
+pub use self::interrupted::uninterrupted;
+#[cfg(not(target_family = "wasm"))]
+pub(crate) use self::interrupted::{exists, metadata};
+pub(crate) use self::interrupted::{file_metadata, is_dir, is_empty, symlink_metadata};
 #[cfg(unix)]
 pub use self::unix::*;
 #[cfg(target_os = "wasi")]
@@ -59,7 +64,7 @@ pub(crate) fn list_files(directory: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        let kind = entry.file_type()?;
+        let kind = uninterrupted(|| entry.file_type())?;
         // List symbolic links too, so that opening one fails with an error that names it. Otherwise its records would
         // just seem to be missing.
         if kind.is_file() || kind.is_symlink() {
@@ -74,10 +79,10 @@ pub(crate) fn list_files(directory: &Path) -> io::Result<Vec<String>> {
 fn remove_if_empty(directory: &Path) -> io::Result<()> {
     // Drop a final slash, with which the path would name a link's target.
     let directory = directory.components().as_path();
-    if directory.is_symlink() || fs::read_dir(directory)?.next().is_some() {
+    if symlink_metadata(directory)?.is_symlink() || !is_empty(directory)? {
         return Ok(());
     }
-    fs::remove_dir(directory)?;
+    uninterrupted(|| fs::remove_dir(directory))?;
     let parent = directory.parent().filter(|it| !it.as_os_str().is_empty());
     sync_directory(parent.unwrap_or(Path::new(".")))
 }

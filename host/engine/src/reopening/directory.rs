@@ -63,7 +63,7 @@ pub(super) fn probe(directory: &Path) -> Result<()> {
     let bytes = (log_bytes / PROBE_PART).clamp(PROBE_BYTES_MIN, PROBE_BYTES_MAX);
     let write = || -> io::Result<()> {
         let mut file = File::create(&path)?;
-        match fs::remove_file(&path) {
+        match proglog::system::uninterrupted(|| fs::remove_file(&path)) {
             // A concurrent probe has removed the file.
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
             removed => removed?,
@@ -88,7 +88,7 @@ fn log_files(directory: &Path) -> Result<BTreeMap<String, (u64, Option<SystemTim
         }
         Ok(files)
     };
-    list().map_err(|error| failed("list", directory, &error))
+    proglog::system::uninterrupted(list).map_err(|error| failed("list", directory, &error))
 }
 
 fn io_error(message: String) -> Error {

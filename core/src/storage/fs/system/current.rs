@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use super::exists;
 use crate::file_names::{NEXT_SUFFIX, replacement_target};
 
 /// Returns `path`, or the file that stands for it if it is a missing store or index.
@@ -13,7 +14,7 @@ pub fn current_path(path: &Path) -> PathBuf {
         path.file_name().unwrap_or_default().display()
     );
     let next = replacement_target(&name).map(|_| path.with_file_name(&name));
-    next.filter(|it| it.exists() && !path.exists())
+    next.filter(|it| exists(it) && !exists(path))
         .unwrap_or_else(|| path.to_owned())
 }
 

@@ -27,7 +27,7 @@ pub(crate) use self::{
     owner::{LogOwner, Owner},
 };
 pub(crate) use super::list_files as list;
-use super::{Amount, Space};
+use super::{Amount, Space, file_metadata, metadata, symlink_metadata, uninterrupted};
 use crate::{Access, Limitation};
 
 /// Whether a file or its directory can be renamed, replaced and removed while the file is open.
@@ -108,7 +108,7 @@ pub fn sync_data(file: &File, _path: &Path) -> io::Result<()> {
 
 /// Returns the size of the file system that has this directory.
 pub fn space(directory: &Path) -> io::Result<Space> {
-    let found = rustix::fs::statvfs(directory)?;
+    let found = uninterrupted(|| rustix::fs::statvfs(directory))?;
     // A total of 0 means no limit, as of a tmpfs of size 0, or no answer.
     let amount = |free: u64, total: u64, unit| {
         (total > 0).then(|| Amount {
@@ -135,17 +135,17 @@ pub fn open_for_metadata(path: &Path) -> io::Result<File> {
 
 /// Returns the device and inode that a path leads to, also through a symbolic link.
 pub fn identity_of_target(path: &Path) -> io::Result<(u64, u64)> {
-    fs::metadata(path).map(|it| (it.dev(), it.ino()))
+    metadata(path).map(|it| (it.dev(), it.ino()))
 }
 
 /// Returns an entry's present size and times.
 pub fn entry_metadata(entry: &fs::DirEntry) -> io::Result<fs::Metadata> {
-    entry.metadata()
+    uninterrupted(|| entry.metadata())
 }
 
 /// Returns whether a file has several hard links.
 pub fn has_other_names(file: &File) -> io::Result<bool> {
-    Ok(file.metadata()?.nlink() > 1)
+    Ok(file_metadata(file)?.nlink() > 1)
 }
 
 /// Returns how many files the process may have open, if there is a limit.
@@ -194,7 +194,7 @@ pub(crate) fn write_at(file: &File, bytes: &[u8], position: u64) -> io::Result<u
 
 /// Returns the file's device and inode, which identify it uniquely while it is open.
 pub(crate) fn identity(file: &File) -> io::Result<(u64, u64)> {
-    let found = file.metadata()?;
+    let found = file_metadata(file)?;
     Ok((found.dev(), found.ino()))
 }
 
@@ -204,8 +204,8 @@ pub(crate) fn identity_at(path: &Path) -> io::Result<(u64, u64)> {
     #[cfg(target_os = "linux")]
     {
         use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
-        let found = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::INO);
-        match found {
+        let stat = || statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::INO);
+        match rustix::io::retry_on_intr(stat) {
             Ok(found) => {
                 let device = makedev(found.stx_dev_major, found.stx_dev_minor);
                 return Ok((device, found.stx_ino));
@@ -215,6 +215,6 @@ pub(crate) fn identity_at(path: &Path) -> io::Result<(u64, u64)> {
             Err(e) => return Err(e.into()),
         }
     }
-    let found = std::fs::symlink_metadata(path)?;
+    let found = symlink_metadata(path)?;
     Ok((found.dev(), found.ino()))
 }

@@ -18,12 +18,19 @@ pub(super) fn is_local(file: &File) -> bool {
     if device(file).is_some_and(|(major, _)| major != 0) {
         return true;
     }
-    #[allow(
-        clippy::cast_possible_truncation,
-        clippy::unnecessary_cast,
-        reason = "its type differs between platforms, and the number has 32 bits"
-    )]
-    rustix::fs::fstatfs(file).is_ok_and(|found| LOCAL.contains(&(found.f_type as u32)))
+    file_system(file).is_some_and(|it| LOCAL.contains(&it))
+}
+
+/// Returns the number that the file's file system has in `statfs(2)`.
+#[cfg(any(target_os = "linux", target_os = "android"))]
+#[allow(
+    clippy::cast_possible_truncation,
+    clippy::unnecessary_cast,
+    reason = "its type differs between platforms, and the number has 32 bits"
+)]
+pub(super) fn file_system(file: &File) -> Option<u32> {
+    let found = rustix::io::retry_on_intr(|| rustix::fs::fstatfs(file));
+    Some(found.ok()?.f_type as u32)
 }
 
 /// Returns whether a server manages the file system's byte-range locks for all machines that use it.
@@ -38,7 +45,9 @@ pub(super) fn has_lock_server(file: &File) -> bool {
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
 fn device(file: &File) -> Option<(u32, u32)> {
-    let device = rustix::fs::fstat(file).ok()?.st_dev;
+    let device = rustix::io::retry_on_intr(|| rustix::fs::fstat(file))
+        .ok()?
+        .st_dev;
     Some((rustix::fs::major(device), rustix::fs::minor(device)))
 }
 
@@ -66,7 +75,8 @@ fn is_locked_by_server(mounts: &str, device: &str) -> bool {
 #[cfg(target_vendor = "apple")]
 pub(super) fn is_local(file: &File) -> bool {
     const MNT_LOCAL: u32 = 0x1000;
-    rustix::fs::fstatfs(file).is_ok_and(|found| found.f_flags & MNT_LOCAL != 0)
+    rustix::io::retry_on_intr(|| rustix::fs::fstatfs(file))
+        .is_ok_and(|found| found.f_flags & MNT_LOCAL != 0)
 }
 
 /// Assumes that the file system is local, because other systems do not report whether it is.

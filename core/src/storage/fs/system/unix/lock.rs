@@ -1,14 +1,15 @@
 //! Locks on directories and files. They call `flock` directly, because the standard library's are stubs on Android.
 
-use std::{
-    fs::{self, File},
-    io,
-    path::Path,
+use std::{fs::File, io, path::Path};
+
+use rustix::{fs::FlockOperation, io::retry_on_intr};
+
+use super::{
+    super::{LOCK_FILE, is_empty, uninterrupted},
+    locality,
+    owner::Owner,
+    sync::is_unsupported,
 };
-
-use rustix::fs::{FlockOperation, flock};
-
-use super::{super::LOCK_FILE, locality, owner::Owner, sync::is_unsupported};
 
 /// See [`DirectoryLock`](crate::DirectoryLock).
 #[derive(Debug)]
@@ -59,7 +60,11 @@ impl Lock {
 }
 
 pub(crate) fn try_lock(file: &File) -> io::Result<()> {
-    Ok(flock(file, FlockOperation::NonBlockingLockExclusive)?)
+    flock(file, FlockOperation::NonBlockingLockExclusive)
+}
+
+fn flock(file: &File, operation: FlockOperation) -> io::Result<()> {
+    uninterrupted(|| rustix::fs::flock(file, operation))
 }
 
 pub(crate) fn is_empty_and_unlocked(directory: &Path) -> bool {
@@ -67,8 +72,7 @@ pub(crate) fn is_empty_and_unlocked(directory: &Path) -> bool {
         flock(&it, FlockOperation::NonBlockingLockShared).is_err()
             || flock(&it, FlockOperation::Unlock).is_err()
     };
-    fs::read_dir(directory).is_ok_and(|mut it| it.next().is_none())
-        && !File::open(directory).is_ok_and(is_locked)
+    matches!(is_empty(directory), Ok(true)) && !File::open(directory).is_ok_and(is_locked)
 }
 
 /// Locks the bytes of the lock file. If the file is missing, creates it if `make` is set, and otherwise returns `None`.
@@ -94,9 +98,9 @@ fn lock_file(directory: &Path, make: bool) -> io::Result<Option<File>> {
 fn lock_bytes(file: &File, operation: FlockOperation) -> io::Result<()> {
     if cfg!(not(any(target_os = "linux", target_os = "android"))) {
         // These systems pass `flock` on to a file server as a lock on the whole file.
-        return Ok(flock(file, operation)?);
+        return flock(file, operation);
     }
-    match rustix::fs::fcntl_lock(file, operation) {
+    match retry_on_intr(|| rustix::fs::fcntl_lock(file, operation)) {
         // `fcntl` may report a lock held by another process as `EACCES` instead of `EAGAIN`.
         Err(rustix::io::Errno::ACCESS) => Err(io::ErrorKind::WouldBlock.into()),
         locked => Ok(locked?),

@@ -8,6 +8,8 @@ use std::{
 
 use memmap2::{MmapOptions, MmapRaw};
 
+#[cfg(any(target_os = "linux", target_os = "android"))]
+use super::locality;
 use crate::{Tail, Views, storage::tail::Region, system::AddressShare};
 
 /// With this many maps, no more files are mapped for reading. Linux allows a process 65,530 maps, and threads and the
@@ -53,7 +55,7 @@ pub(crate) fn map(file: &File, bytes: u64) -> Option<Views> {
 /// would kill the process (SIGBUS) if the disk is full. Returns `None` if the file system cannot guarantee the space.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 pub(crate) fn map_tail(file: &File, position: u64, bytes: usize) -> io::Result<Option<Tail>> {
-    if !keeps_allocated_space(file)? {
+    if !keeps_allocated_space(file) {
         return Ok(None);
     }
     // A map must start at a page boundary of the file.
@@ -67,7 +69,7 @@ pub(crate) fn map_tail(file: &File, position: u64, bytes: usize) -> io::Result<O
     ) else {
         return Ok(None);
     };
-    let old_bytes = file.metadata()?.len();
+    let old_bytes = super::file_metadata(file)?.len();
     if let Err(e) = fill_with_zeros(file, old_bytes, end) {
         // Free the space that was just allocated, because records need it.
         let _ = file.set_len(old_bytes);
@@ -101,6 +103,9 @@ pub(crate) fn map_tail(_: &File, _: u64, _: usize) -> io::Result<Option<Tail>> {
     Ok(None)
 }
 
+#[cfg(any(target_os = "linux", target_os = "android"))]
+const TMPFS: u32 = 0x0102_1994;
+
 /// The largest page size of any supported system. Aligning to it also aligns to the actual page size.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const PAGE_BYTES: u64 = 64 << 10;
@@ -108,16 +113,8 @@ const PAGE_BYTES: u64 = 64 << 10;
 /// Returns whether the file system overwrites blocks in place. A copy-on-write file system can run out of space even
 /// when it overwrites allocated blocks.
 #[cfg(any(target_os = "linux", target_os = "android"))]
-fn keeps_allocated_space(file: &File) -> io::Result<bool> {
-    const EXT: i64 = 0xef53;
-    const XFS: i64 = 0x5846_5342;
-    const TMPFS: i64 = 0x0102_1994;
-    let kind = rustix::fs::fstatfs(file)?.f_type;
-    #[allow(
-        clippy::unnecessary_cast,
-        clippy::cast_lossless,
-        reason = "its type differs between platforms"
-    )]
-    let kind = kind as i64;
-    Ok([EXT, XFS, TMPFS].contains(&kind))
+fn keeps_allocated_space(file: &File) -> bool {
+    const EXT: u32 = 0xef53;
+    const XFS: u32 = 0x5846_5342;
+    matches!(locality::file_system(file), Some(EXT | XFS | TMPFS))
 }

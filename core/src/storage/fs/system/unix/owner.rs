@@ -8,7 +8,7 @@
 use std::{
     fs::{self, File, Metadata, OpenOptions, Permissions},
     io,
-    os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown},
+    os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
     path::Path,
 };
 
@@ -16,6 +16,8 @@ use rustix::{
     fs::{Mode, OFlags},
     process::geteuid,
 };
+
+use super::{file_metadata, metadata, symlink_metadata, uninterrupted};
 
 /// The mode of a directory in which everyone may create files, but only remove their own, such as `/tmp`.
 const STICKY: u32 = 0o1000;
@@ -47,18 +49,18 @@ impl Owner {
 
     fn of_newest(directory: &Path) -> io::Result<Self> {
         let mut newest = None;
-        for entry in fs::read_dir(directory)? {
-            let name = entry?.file_name();
+        let entries = uninterrupted(|| fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>())?;
+        for name in entries.iter().map(fs::DirEntry::file_name) {
             let base = name.to_str().and_then(|name| name.strip_suffix(".store"));
             let base = base.and_then(|base| base.parse::<u64>().ok());
             newest = newest.max(base.map(|base| (base, name)));
         }
-        let newest = newest.map(|(_, name)| fs::symlink_metadata(directory.join(name)));
+        let newest = newest.map(|(_, name)| symlink_metadata(&directory.join(name)));
         Ok(match newest.transpose()? {
             // The log's owner must always be able to read and write the new file.
             Some(found) if found.is_file() => Self::of(&found, Some(found.mode() & 0o777 | 0o600)),
             _ => {
-                let found = fs::metadata(directory)?;
+                let found = metadata(directory)?;
                 Self::of(
                     &found,
                     is_foreign(&found).then(|| found.mode() & 0o664 | 0o600),
@@ -92,7 +94,7 @@ impl Owner {
         // Do not follow links: the parent's owner could have replaced the directory with one.
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         if let Some(owner) = owner
-            && let Ok(directory) = rustix::fs::open(path, flags, Mode::empty())
+            && let Ok(directory) = uninterrupted(|| rustix::fs::open(path, flags, Mode::empty()))
         {
             owner.take(&directory.into());
         }
@@ -121,7 +123,7 @@ impl Owner {
 
     /// Gives an open file or directory this owner, group and mode, as far as the process may set them.
     fn take(self, file: &File) {
-        let Ok(found) = file.metadata() else {
+        let Ok(found) = file_metadata(file) else {
             return;
         };
         let has_group = found.gid() == self.group || fchown(file, None, Some(self.group)).is_ok();
@@ -139,6 +141,10 @@ impl Owner {
     }
 }
 
+fn fchown(file: &File, user: Option<u32>, group: Option<u32>) -> io::Result<()> {
+    uninterrupted(|| std::os::unix::fs::fchown(file, user, group))
+}
+
 /// Returns whether this process is root, and the directory is owned or writable by another user, and not sticky.
 fn is_foreign(directory: &Metadata) -> bool {
     let others = if directory.gid() == 0 { 0o002 } else { 0o022 };
@@ -154,7 +160,7 @@ fn foreign_parent(path: &Path) -> Option<(&Path, Metadata)> {
     } else {
         parent
     };
-    Some((parent, fs::metadata(parent).ok().filter(is_foreign)?))
+    Some((parent, metadata(parent).ok().filter(is_foreign)?))
 }
 
 /// The owners of a log's directory and files, for a copy that will replace the log.
@@ -166,7 +172,7 @@ pub(crate) struct LogOwner {
 
 impl LogOwner {
     pub(crate) fn of(log: &Path) -> io::Result<Self> {
-        let directory = fs::metadata(log)?;
+        let directory = metadata(log)?;
         Ok(Self {
             files: Owner::of_log(log)?,
             directory: Owner::of(&directory, Some(directory.mode() & 0o7777 | 0o700)),
@@ -176,7 +182,7 @@ impl LogOwner {
     /// Gives a file of a copy the same owner, group and mode as the log's files.
     pub(crate) fn take_file(&self, file: &File) -> io::Result<()> {
         // A file with a second name is a hard link to one of the log's own files, so do not change it.
-        if file.metadata()?.nlink() == 1 {
+        if file_metadata(file)?.nlink() == 1 {
             self.files.take(file);
         }
         Ok(())

@@ -6,7 +6,7 @@ use std::{
     sync::{OnceLock, RwLock},
 };
 
-use rustix::{fs::fsync, io::Errno};
+use rustix::io::Errno;
 
 use crate::Limitation;
 
@@ -81,7 +81,7 @@ pub(super) fn limitations(
     directory: &File,
     syncs: &SharedSyncs,
 ) -> impl Iterator<Item = Limitation> + use<> {
-    let cannot_sync = syncs.lacks(|| Ok(fsync(directory)?));
+    let cannot_sync = syncs.lacks(|| fsync(directory));
     // Only Apple's systems need a special call to flush the drive's cache.
     let keeps_cache = cfg!(target_vendor = "apple") && syncs.lacks(|| directory.sync_all());
     [
@@ -96,9 +96,13 @@ pub(super) fn limitations(
 /// which some volumes refuse.
 fn fsync_if_unsupported(file: &File, synced: io::Result<()>) -> io::Result<()> {
     match synced {
-        Err(e) if is_unsupported(&e) => Ok(fsync(file)?),
+        Err(e) if is_unsupported(&e) => fsync(file),
         synced => synced,
     }
+}
+
+fn fsync(file: &File) -> io::Result<()> {
+    super::uninterrupted(|| rustix::fs::fsync(file))
 }
 
 /// Returns whether the error means that the call is not supported here, not that it failed.

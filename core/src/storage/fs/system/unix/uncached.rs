@@ -11,8 +11,9 @@ use std::{
 };
 
 use memmap2::{Advice, MmapMut};
-use rustix::fs::{AtFlags, StatxFlags, fstatfs, statx};
+use rustix::fs::{AtFlags, StatxFlags, statx};
 
+use super::{file_metadata, uninterrupted};
 use crate::storage::unreadable::{BLOCK_BYTES, unwritten};
 
 /// The size of a direct read: one huge page. Direct reads have no read-ahead, so small ones are slow.
@@ -37,9 +38,7 @@ pub(crate) fn read_at(file: &File, buffer: &mut [u8], position: u64) -> Option<u
         return None;
     }
     let direct = open_direct(file)?;
-    let read = direct
-        .read_at(&mut block.0, position - skipped as u64)
-        .ok()?;
+    let read = uninterrupted(|| direct.read_at(&mut block.0, position - skipped as u64)).ok()?;
     let bytes = read.saturating_sub(skipped).min(buffer.len());
     buffer[..bytes].copy_from_slice(&block.0[skipped..][..bytes]);
     Some(bytes)
@@ -53,16 +52,11 @@ pub(crate) fn sync_and_compare(file: &File, bytes: Range<u64>) -> io::Result<boo
     const EXT: u32 = 0xef53;
     const XFS: u32 = 0x5846_5342;
     const TMPFS: u32 = 0x0102_1994;
-    #[allow(
-        clippy::cast_possible_truncation,
-        clippy::unnecessary_cast,
-        reason = "its type differs between platforms, and the number has 32 bits"
-    )]
-    let is_trusted = match fstatfs(file).map(|found| found.f_type as u32) {
+    let is_trusted = match super::locality::file_system(file) {
         // The cache is the storage.
-        Ok(TMPFS) => return Ok(true),
-        Ok(XFS) => true,
-        Ok(EXT) => reports_direct_reads(file),
+        Some(TMPFS) => return Ok(true),
+        Some(XFS) => true,
+        Some(EXT) => reports_direct_reads(file),
         _ => false,
     };
     let Some(direct) = open_direct(file) else {
@@ -70,7 +64,7 @@ pub(crate) fn sync_and_compare(file: &File, bytes: Range<u64>) -> io::Result<boo
     };
     // Store the length again, because no read shows the disk's. XFS keeps the old one after a failed write, even if the
     // bytes have arrived.
-    let stored_length = file.metadata().and_then(|found| file.set_len(found.len()));
+    let stored_length = file_metadata(file).and_then(|found| file.set_len(found.len()));
     super::sync::all(file)?;
     match compare(file, &direct, bytes) {
         Some(false) => Err(unwritten()),
@@ -81,9 +75,11 @@ pub(crate) fn sync_and_compare(file: &File, bytes: Range<u64>) -> io::Result<boo
 /// Returns whether ext4 honours `O_DIRECT` for this file. It does not with `data=journal`, inline data or software
 /// encryption. Linux reports this since version 6.1.
 fn reports_direct_reads(file: &File) -> bool {
-    statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).is_ok_and(|found| {
-        found.stx_mask & StatxFlags::DIOALIGN.bits() != 0 && found.stx_dio_offset_align != 0
-    })
+    uninterrupted(|| statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)).is_ok_and(
+        |found| {
+            found.stx_mask & StatxFlags::DIOALIGN.bits() != 0 && found.stx_dio_offset_align != 0
+        },
+    )
 }
 
 /// Returns whether both descriptors read the same in all blocks that `bytes` touches, or `None` if that is unknown.
@@ -92,7 +88,7 @@ fn compare(cached: &File, direct: &File, bytes: Range<u64>) -> Option<bool> {
     let end = bytes.end.checked_next_multiple_of(BLOCK_BYTES)?;
     let chunk_bytes =
         usize::try_from(end.checked_sub(position)?.min(DIRECT_BYTES_MAX as u64)).ok()?;
-    let end = end.min(cached.metadata().ok()?.len());
+    let end = end.min(file_metadata(cached).ok()?.len());
     let mut of_cache = vec![0; chunk_bytes.min(CACHED_BYTES_MAX)];
     let mut unaligned = MmapMut::map_anon(chunk_bytes + DIRECT_BYTES_MAX).ok()?;
     if chunk_bytes == DIRECT_BYTES_MAX {
@@ -104,7 +100,7 @@ fn compare(cached: &File, direct: &File, bytes: Range<u64>) -> Option<bool> {
     while position < end {
         let part = usize::try_from(end - position).map_or(chunk_bytes, |it| it.min(chunk_bytes));
         let blocks = part.next_multiple_of(size_of::<Block>());
-        let read = match direct.read_at(&mut of_disk[..blocks], position) {
+        let read = match uninterrupted(|| direct.read_at(&mut of_disk[..blocks], position)) {
             // On ext4, direct reads keep failing after a failed write. A bad sector fails the cached read too.
             Err(e) if matches!(e.raw_os_error(), Some(libc::EIO | libc::ENOSPC)) => {
                 cached.read_exact_at(&mut of_disk[..part], position).ok()?;
@@ -114,7 +110,7 @@ fn compare(cached: &File, direct: &File, bytes: Range<u64>) -> Option<bool> {
         };
         if read != part {
             // FUSE may return less than the file has.
-            let rest = direct.read_at(of_disk, position + read as u64);
+            let rest = uninterrupted(|| direct.read_at(of_disk, position + read as u64));
             return (!matches!(rest, Ok(1..))).then_some(false);
         }
         for of_disk in of_disk[..read].chunks(CACHED_BYTES_MAX) {
