@@ -619,11 +619,10 @@ impl BackendFile for FsFile {
 
     #[cfg(unix)]
     fn reopen(&self) -> io::Result<Option<Self>> {
+        let mut options = OpenOptions::new();
+        options.read(true).write(self.is_writable);
         let again = Self {
-            file: OpenOptions::new()
-                .read(true)
-                .write(self.is_writable)
-                .open(&self.path)?,
+            file: system::off_standard_streams(options.open(&self.path)?)?,
             is_writable: self.is_writable,
             process: self.process,
             defers_syncs: self.defers_syncs,

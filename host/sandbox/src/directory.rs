@@ -319,7 +319,10 @@ impl WasiDir for GuestDir {
         options.read(read).write(writes);
         options.truncate(oflags.contains(OFlags::TRUNCATE));
         let file = uninterrupted(|| shared.entries.open_with(path, &options));
-        let file = Arc::new(shared.host.adopt(file.map_err(for_guest)?.into_std(), path));
+        let file = file.map(cap_std::fs::File::into_std);
+        #[cfg(unix)]
+        let file = file.and_then(proglog::system::off_standard_streams);
+        let file = Arc::new(shared.host.adopt(file.map_err(for_guest)?, path));
         let is_revoked = Arc::clone(&shared.is_revoked);
         *lock(&shared.opened) = Some(OpenFile {
             file: Arc::clone(&file),

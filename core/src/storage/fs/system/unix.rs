@@ -4,6 +4,7 @@ mod locality;
 mod lock;
 pub(crate) mod mapped;
 mod owner;
+mod standard_streams;
 mod sync;
 #[cfg(target_os = "linux")]
 pub(crate) mod uncached;
@@ -19,13 +20,13 @@ use std::{
 
 use rustix::process::{Resource, getrlimit};
 
-pub use self::sync::all as sync_all;
 #[cfg(target_os = "linux")]
 pub(crate) use self::sync::begin as begin_write_back;
 pub(crate) use self::{
     lock::{Lock, is_empty_and_unlocked, try_lock},
     owner::{LogOwner, Owner},
 };
+pub use self::{standard_streams::off_standard_streams, sync::all as sync_all};
 pub(crate) use super::list_files as list;
 use super::{Amount, Space, file_metadata, metadata, symlink_metadata, uninterrupted};
 use crate::{Access, Limitation};
@@ -48,7 +49,7 @@ pub(crate) struct Directory {
 impl Directory {
     pub(crate) fn open(path: &Path, is_writer: bool) -> io::Result<Self> {
         Ok(Self {
-            handle: File::open(path)?,
+            handle: off_standard_streams(File::open(path)?)?,
             identity: OnceLock::new(),
             syncs: sync::SharedSyncs::default(),
             owner: is_writer.then(|| Owner::of_log(path)).transpose()?,
@@ -79,7 +80,7 @@ impl Directory {
                 Err(rustix::io::Errno::NOENT.into())
             }
             Some(owner) if is_new => owner.make_file(options, file),
-            _ => options.open(file),
+            _ => off_standard_streams(options.open(file)?),
         }
     }
 
@@ -168,7 +169,7 @@ pub(crate) fn create_file(
 ) -> io::Result<File> {
     match Owner::of_new_file(path, mode_max) {
         Some(owner) => owner.make_file(options, path),
-        None => options.mode(mode_max).open(path),
+        None => off_standard_streams(options.mode(mode_max).open(path)?),
     }
 }
 

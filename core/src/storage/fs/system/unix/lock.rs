@@ -6,7 +6,7 @@ use rustix::{fs::FlockOperation, io::retry_on_intr};
 
 use super::{
     super::{LOCK_FILE, is_empty, uninterrupted},
-    locality,
+    locality, off_standard_streams,
     owner::Owner,
     sync::is_unsupported,
 };
@@ -22,7 +22,7 @@ pub(crate) struct Lock {
 impl Lock {
     /// Opens what [`Lock::take`] locks.
     pub(crate) fn open(directory: &Path) -> io::Result<File> {
-        File::open(directory)
+        off_standard_streams(File::open(directory)?)
     }
 
     /// Fails with [`io::ErrorKind::WouldBlock`] if another writer has the lock.
@@ -89,7 +89,7 @@ fn lock_file(directory: &Path, make: bool) -> io::Result<Option<File>> {
             }
             Owner::of_log(directory)?.make_file(options.create(true), &path)?
         }
-        opened => opened?,
+        opened => off_standard_streams(opened?)?,
     };
     lock_bytes(&file, FlockOperation::NonBlockingLockExclusive)?;
     Ok(Some(file))

@@ -17,7 +17,7 @@ use rustix::{
     process::geteuid,
 };
 
-use super::{file_metadata, metadata, symlink_metadata, uninterrupted};
+use super::{file_metadata, metadata, off_standard_streams, symlink_metadata, uninterrupted};
 
 /// The mode of a directory in which everyone may create files, but only remove their own, such as `/tmp`.
 const STICKY: u32 = 0o1000;
@@ -116,7 +116,7 @@ impl Owner {
     pub(super) fn make_file(self, options: &mut OpenOptions, path: &Path) -> io::Result<File> {
         // Set the mode at creation. Otherwise a user without access to the log could open the file before `take`
         // restricts it.
-        let file = options.mode(self.mode.unwrap_or(0o666)).open(path)?;
+        let file = off_standard_streams(options.mode(self.mode.unwrap_or(0o666)).open(path)?)?;
         self.take(&file);
         Ok(file)
     }
