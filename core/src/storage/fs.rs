@@ -554,6 +554,14 @@ impl BackendFile for FsFile {
 
     fn write_at(&self, mut bytes: &[u8], mut position: u64) -> io::Result<()> {
         self.check_writable()?;
+        // Preallocation must fail at the file size limit, and not raise its signal. A guest in the sandbox cannot tell
+        // that it preallocates, so go by the bytes: no frame begins with zeros.
+        #[cfg(unix)]
+        if bytes.first_chunk().is_none_or(|it| *it == [0; 8])
+            && !system::allows_length(position.saturating_add(bytes.len() as u64))
+        {
+            return Err(rustix::io::Errno::FBIG.into());
+        }
         while !bytes.is_empty() {
             let written = uninterrupted(|| system::write_at(&self.file, bytes, position))?;
             if written == 0 {

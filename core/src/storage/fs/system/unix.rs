@@ -155,6 +155,11 @@ pub fn descriptor_limit() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
+/// Returns whether a file may have this length. Writing beyond the limit of `ulimit -f` kills the process (SIGXFSZ).
+pub(crate) fn allows_length(bytes: u64) -> bool {
+    (getrlimit(Resource::Fsize).current).is_none_or(|limit| bytes <= limit)
+}
+
 pub(super) fn address_limit() -> Option<u64> {
     #[cfg(not(target_os = "openbsd"))]
     return getrlimit(Resource::As).current;

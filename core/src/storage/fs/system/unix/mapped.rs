@@ -52,7 +52,8 @@ pub(crate) fn map(file: &File, bytes: u64) -> Option<Views> {
 }
 
 /// Maps `bytes` bytes from `position` on for writing, and allocates their disk space first: a write to a mapped hole
-/// would kill the process (SIGBUS) if the disk is full. Returns `None` if the file system cannot guarantee the space.
+/// would kill the process (SIGBUS) if the disk is full. Returns `None` if the file system cannot guarantee the space,
+/// or the file may not be so long.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 pub(crate) fn map_tail(file: &File, position: u64, bytes: usize) -> io::Result<Option<Tail>> {
     if !keeps_allocated_space(file) {
@@ -60,7 +61,10 @@ pub(crate) fn map_tail(file: &File, position: u64, bytes: usize) -> io::Result<O
     }
     // A map must start at a page boundary of the file.
     let start = position - position % PAGE_BYTES;
-    let Some(end) = position.checked_add(bytes as u64) else {
+    let Some(end) = position
+        .checked_add(bytes as u64)
+        .filter(|&it| super::allows_length(it))
+    else {
         return Ok(None);
     };
     let (Ok(length), Some(share)) = (
