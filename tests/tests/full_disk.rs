@@ -100,7 +100,30 @@ mod linux {
             reserved_on_a_disk_without_a_limit();
             Ok(())
         }));
+        trials.push(Trial::test(
+            "a_compacted_offset_is_read_on_a_full_tmpfs",
+            || {
+                a_compacted_offset_is_read_on_a_full_tmpfs();
+                Ok(())
+            },
+        ));
         trials
+    }
+
+    /// The index of a long gap has a hole.
+    fn a_compacted_offset_is_read_on_a_full_tmpfs() {
+        let disk = Disk::new(DiskKind::Tmpfs);
+        let log = Log::open(disk.log(), Options::new()).unwrap();
+        log.append_batch(vec![NewRecord::new("21.5").key("kitchen"); 5000])
+            .unwrap();
+        log.redact(log.append("ends the segment").unwrap()).unwrap();
+        log.compact(&proglog::Compaction::new()).unwrap();
+        disk.fill();
+        let reader = Log::open_read_only(disk.log(), Options::new()).unwrap();
+        for log in [log, reader] {
+            assert!(matches!(log.read(Offset(2500)), Err(Error::Gap { .. })));
+            assert_eq!(log.read(Offset(4999)).unwrap().value(), b"21.5");
+        }
     }
 
     /// Whether loop devices are available. They require root, and some containers lack them.

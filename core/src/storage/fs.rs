@@ -79,8 +79,9 @@ pub struct FsBackend {
 /// How the bytes of files are read and written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FileAccess {
-    /// Stores and indexes are mapped into memory. Where that is impossible, or the logs of this process have mapped
-    /// 40,000 files or a quarter of its address space already, the log uses [`FileAccess::Calls`].
+    /// Stores and indexes are mapped into memory. The log uses [`FileAccess::Calls`] where that is impossible, on a
+    /// shared file system (NFS, SMB, 9p, FUSE), and once the logs of this process have mapped 40,000 files or a quarter of
+    /// its address space.
     ///
     /// # The risk of mapped files
     ///
@@ -90,7 +91,7 @@ pub enum FileAccess {
     /// [`Segment`](crate::Segment) beside another writer. Overwriting a record that someone holds is undefined behaviour.
     ///
     /// If a file is shortened in that way, or the disk cannot read a sector, the reader is killed with SIGBUS. A full
-    /// XFS, Btrfs or tmpfs can cause that signal too. [`FileAccess::Calls`] has none of these risks.
+    /// XFS or Btrfs can cause that signal too. [`FileAccess::Calls`] has none of these risks.
     #[default]
     Mapped,
     /// Files are read and written with system calls. This is the only way on Windows and wasm32-wasip1.

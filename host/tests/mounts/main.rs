@@ -65,6 +65,27 @@ fn a_writer_by_another_mount_is_kept_out(engine: &str) {
     assert_eq!(appended.stdout, b"appended 1..=1 (1 record)\n");
 }
 
+#[test]
+fn only_local_files_are_mapped() {
+    let is_mapped = |directory: &Path| {
+        let options = proglog::Options::new();
+        proglog::Log::open(directory, options.clone())
+            .unwrap()
+            .append("a")
+            .unwrap();
+        let log = proglog::Log::open_read_only(directory, options).unwrap();
+        assert_eq!(log.read(proglog::Offset(0)).unwrap().value(), b"a");
+        let maps = fs::read_to_string("/proc/self/maps").unwrap();
+        maps.contains(directory.to_str().unwrap())
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let Some(shared) = Mounted::new(folder.path(), Behaviour::default()) else {
+        return;
+    };
+    assert!(is_mapped(folder.path()));
+    assert!(!is_mapped(shared.path()));
+}
+
 fn the_lock_of_a_client_holds_at_its_server(engine: &str) {
     let folder = tempfile::tempdir().unwrap();
     let appended = append(engine, folder.path(), "a\n");

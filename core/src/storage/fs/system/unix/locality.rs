@@ -1,4 +1,4 @@
-//! Determines whether a file system's locks are visible to all possible writers.
+//! Determines whether other machines may use a file system, and whether they see its locks.
 
 use std::fs::File;
 

@@ -8,7 +8,6 @@ use std::{
 
 use memmap2::{MmapOptions, MmapRaw};
 
-#[cfg(any(target_os = "linux", target_os = "android"))]
 use super::locality;
 use crate::{Tail, Views, storage::tail::Region, system::AddressShare};
 
@@ -39,7 +38,8 @@ impl Drop for Map {
 /// Maps the first `bytes` bytes of the file for reading. This may be more than the file has.
 pub(crate) fn map(file: &File, bytes: u64) -> Option<Views> {
     let length = usize::try_from(bytes).ok().filter(|&length| length > 0)?;
-    if MAPS.load(Relaxed) >= MAPS_MAX {
+    // If another machine removes a mapped file, reading it kills the process (SIGBUS).
+    if MAPS.load(Relaxed) >= MAPS_MAX || !locality::is_local(file) || reads_need_space(file) {
         return None;
     }
     let share = AddressShare::take(bytes)?;
@@ -49,6 +49,26 @@ pub(crate) fn map(file: &File, bytes: u64) -> Option<Views> {
         .ok()?;
     let region = Region::mapped(Map::new(memory, share), length);
     Some(Views::of(region.into()))
+}
+
+/// Returns whether the file has a hole on tmpfs, which may also be below an overlay. Reading a hole through a map allocates
+/// memory there, and kills the process (SIGBUS) if the file system is full.
+#[cfg(any(target_os = "linux", target_os = "android"))]
+fn reads_need_space(file: &File) -> bool {
+    use rustix::fs::{SeekFrom, seek};
+    const OVERLAY: u32 = 0x794c_7630;
+    // Ask for the length first, because the end of the file counts as a hole, and the file may grow.
+    let has_hole = || match super::file_metadata(file).map(|it| it.len()) {
+        Ok(0) => false,
+        Ok(bytes) => !seek(file, SeekFrom::Hole(0)).is_ok_and(|hole| hole >= bytes),
+        Err(_) => true,
+    };
+    matches!(locality::file_system(file), Some(TMPFS | OVERLAY)) && has_hole()
+}
+
+#[cfg(not(any(target_os = "linux", target_os = "android")))]
+fn reads_need_space(_: &File) -> bool {
+    false
 }
 
 /// Maps `bytes` bytes from `position` on for writing, and allocates their disk space first: a write to a mapped hole
