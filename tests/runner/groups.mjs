@@ -37,7 +37,7 @@ export const GROUPS = {
   },
   disks: { tools: ["faketime", "xfs"], programs: ["failing_disk", "full_disk", "mounts", "outages"] },
   searches: {
-    tools: ["postgres"],
+    tools: ["postgres", "strace"],
     programs: ["processes"],
     tests: {
       suites: /^(?!book::|exports::)/,
