@@ -90,7 +90,8 @@ fn an_append_or_a_truncation_makes_a_snapshot_an_ordinary_log(engine: &str) {
 
 #[test]
 fn the_library_ends_a_snapshot_as_the_commands_do() {
-    let changes: [(fn(&Log) -> proglog::Result<()>, bool); 6] = [
+    type Change = fn(&Log) -> proglog::Result<()>;
+    let changes: [(Change, bool); 6] = [
         (|_| Ok(()), true),
         (|log| log.redact(Offset(5)).map(drop), true),
         (|log| log.append("g").map(drop), false),
