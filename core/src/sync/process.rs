@@ -34,6 +34,7 @@ impl OwningProcess {
     }
 
     /// Fails with the error for an inherited log, unless the calling process is the owner.
+    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     #[inline]
     pub fn check(self) -> Result<(), Error> {
         match self.is_current() {
