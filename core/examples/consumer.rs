@@ -9,8 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     log.append("paid")?;
 
     let saved = fs::read_to_string("orders.offset").unwrap_or_default();
-    // If the log is shorter now, first undo the records from its end on.
-    let from = Offset(saved.parse().unwrap_or(0)).min(log.next_offset());
+    let from = Offset(saved.parse().unwrap_or(0));
     let mut orders = log.subscribe(from); // the stored records, then new ones
     loop {
         match orders.next_timeout(Duration::from_millis(100)) {

@@ -10,7 +10,7 @@
 
 use std::{collections::BTreeMap, env, error::Error, path::Path, process::ExitCode};
 
-use proglog::{Log, NewRecord, Offset, Options, maintain::Compaction};
+use proglog::{Log, NewRecord, Options, maintain::Compaction};
 
 /// The map in memory, and the log that stores it.
 struct Map {
@@ -23,7 +23,7 @@ impl Map {
     fn open(directory: &Path) -> proglog::Result<Self> {
         let log = Log::open(directory, Options::new())?;
         let mut values = BTreeMap::new();
-        let mut changes = log.scan(Offset(0)..);
+        let mut changes = log.scan(..);
         while let Some(change) = changes.next_borrowed() {
             let change = change?;
             let key = change.key().unwrap_or_default().to_vec();

@@ -42,16 +42,16 @@ pub enum Error {
         next: Offset,
     },
 
-    /// The log was truncated below a [`Subscription`](crate::Subscription)'s next offset, so new records will reuse
-    /// offsets that the subscription has already read.
+    /// The log was truncated below the next offset of a [`Subscription`](crate::Subscription) or a
+    /// [`Scan`](crate::Scan), so new records reuse offsets that it has already passed.
     #[error(
         "the log was truncated to offset {next} before record {offset} was read; continue from {next}"
     )]
     Truncated {
-        /// The offset of the record that the subscription would have returned next.
+        /// The offset of the record that would have been returned next.
         offset: Offset,
-        /// The lowest offset that was removed. New records start there. A read-only log reports its new end instead, which
-        /// is higher if the writer has already appended again.
+        /// The lowest offset that was removed. New records start there. A read-only log reports a lower offset if it
+        /// cannot tell which records have stayed.
         next: Offset,
     },
 

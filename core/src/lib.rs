@@ -97,7 +97,7 @@
 //!   soon as its record can be read. A subscription slows down appends only while it waits. With the feature `stream`,
 //!   a subscription can be turned into a stream for async code, which works with any runtime.
 //! * **One writer.** If a log is already open for writing, opening it again returns [`Error::Locked`].
-//!   [`Log::open_read_only`] works while a writer has the log open.
+//!   [`Log::open_read_only`] works while a writer has the log open, and shows the records that it has synced.
 //! * **No panic and no hang**, whatever bytes are in the directory. Memory use is limited to the largest record or
 //!   batch, plus 8 bytes per record for each segment whose index is not yet in its file. Where files are not
 //!   mapped, reads of single records also cache positions: about 4 bytes per record, and at most 512 KiB for each
@@ -146,10 +146,13 @@ pub mod embed {
     #[cfg(not(target_family = "wasm"))]
     #[doc(hidden)]
     pub use crate::log::{
-        AppendQueue, AppendTarget, Postponed, Subscribers, Waiting, retention_interval,
+        AppendQueue, AppendTarget, Postponed, Subscribers, TimedWake, Waiting, retention_interval,
+        wait_for_journal,
     };
     #[doc(hidden)]
-    pub use crate::log::{CommitBatching, ExternalSync};
+    pub use crate::log::{
+        CommitBatching, ExternalSync, HistorySource, ReadHistory, ScanTruncation,
+    };
     /// The checks that keep a wasm module from trapping for lack of memory.
     #[doc(hidden)]
     pub mod memory {

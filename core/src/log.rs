@@ -28,8 +28,12 @@ mod ship;
 
 mod external_sync;
 mod frames;
+#[allow(clippy::missing_errors_doc, reason = "they are those of the source")]
+mod history;
 #[cfg(all(test, shuttle))]
 mod interleavings;
+#[cfg(not(target_family = "wasm"))]
+mod journal;
 mod shared;
 
 use std::sync::Arc;
@@ -40,14 +44,17 @@ pub use self::subscribe::SubscriptionStream;
 #[cfg(not(target_family = "wasm"))]
 pub use self::{
     awaited::Appending,
+    journal::wait_for_journal,
     maintain::Unfinished,
     shared::{
         awaited::queue::{AppendQueue, AppendTarget},
         background::retention_interval,
         subscribers::{Postponed, Subscribers, Waiting},
+        worker::alarm::TimedWake,
     },
 };
 pub use self::{
+    history::{HistorySource, ReadHistory, ScanTruncation},
     maintain::{
         Compacted, CompactedSegment, Compaction, Kept, LeftAlone, LeftAloneReason, Lost, Repair,
         SetAside, SetAsideReason,

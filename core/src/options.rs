@@ -53,6 +53,10 @@ pub struct Options {
     /// See [`Options::prepare_bytes_max`](Self::prepare_bytes_max()).
     #[serde(skip)]
     pub prepare_bytes_max: u64,
+    /// See [`Options::as_stored`].
+    #[serde(skip)]
+    #[cfg_attr(target_family = "wasm", allow(dead_code, reason = "the host waits"))]
+    pub(crate) ignores_journal: bool,
 }
 
 impl Default for Options {
@@ -69,6 +73,7 @@ impl Default for Options {
             clock: Clock::default(),
             open_segments_max: NonZero::<u8>::MIN.saturating_add(31),
             prepare_bytes_max: 4 << 20,
+            ignores_journal: false,
         }
     }
 }
@@ -116,10 +121,23 @@ impl Options {
 
     /// Sets how durable a record is when its append returns. [`Log::append_with`](crate::Log::append_with) can override
     /// this for a single append.
+    ///
+    /// On a log opened read-only, this sets which records can be read. With the default, [`Durability::Synced`], a
+    /// record appears once its writer has synced it. With the other values it appears as soon as it is in the files.
     #[must_use]
     pub fn durability(mut self, durability: Durability) -> Self {
         self.durability = durability;
         self
+    }
+
+    /// Makes a read-only log show what its files hold: records that are not synced too, and without a wait for a
+    /// server's journal. For proglog's own programs, which wait for the journal themselves.
+    #[doc(hidden)]
+    #[must_use]
+    #[allow(clippy::wrong_self_convention, reason = "a builder method")]
+    pub fn as_stored(mut self) -> Self {
+        self.ignores_journal = true;
+        self.durability(Durability::Written)
     }
 
     /// Sets how many sealed segments stay open for later reads. The default is 32. Lower it to save file descriptors in

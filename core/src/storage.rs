@@ -76,6 +76,22 @@ pub trait Backend: fmt::Debug {
         false
     }
 
+    /// Returns whether a log, in any process, may have the directory open for writing. Never waits, and never keeps a
+    /// writer out.
+    ///
+    /// A read-only log hides the records that are not known to be synced while this is `true`. If a backend always
+    /// returns `true`, the last records before a power cut can stay hidden until the log is opened for writing.
+    fn may_have_writer(&self) -> bool {
+        true
+    }
+
+    /// Returns the directory's path in the file system, if it has one.
+    #[cfg(not(target_family = "wasm"))]
+    #[doc(hidden)]
+    fn path(&self) -> Option<&std::path::Path> {
+        None
+    }
+
     /// Returns the names of the files in the directory, in any order. Directories, and names that are not valid
     /// Unicode, may be left out. A name may be repeated.
     ///

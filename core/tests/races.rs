@@ -144,7 +144,10 @@ impl Stress {
             _ => Offset(random.u64(lowest.0..=next.0.max(lowest.0))),
         };
         let records: Vec<Record> = match random.u8(..8) {
-            0 => expect_found(log.scan(offset..).take(20).collect()),
+            0 => match log.scan(offset..).take(20).collect() {
+                Err(Error::Truncated { .. }) => None,
+                scanned => expect_found(scanned),
+            },
             1 => expect_found(log.read_batch(offset, 64 << 10))
                 .map(|frames| frames.map(|frame| frame.expect("a whole frame")).collect()),
             _ => expect_found(log.read(offset)).map(|record| vec![record]),

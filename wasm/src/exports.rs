@@ -326,6 +326,11 @@ extern "C" fn proglog_last_conflict() -> i64 {
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn proglog_replacements(handle: i32) -> i64 {
+    number(|session| session.replacements(handle))
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn proglog_last_error_fields() -> i64 {
     packed(Session::last_error_fields)
 }

@@ -8,7 +8,7 @@ use super::shared::{Shared, recover::Listing, remove_log};
 use crate::FsBackend;
 use crate::{Backend, Log, Options, Result};
 #[cfg(doc)]
-use crate::{Error, Limitation, Subscription};
+use crate::{Durability, Error, Limitation, Subscription};
 
 /// # Opening a directory
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
@@ -43,7 +43,7 @@ impl Log<FsBackend> {
         Self::open_files(FsBackend::open(directory)?, options)
     }
 
-    /// Opens the log in a directory for reading only. Never writes to the directory and takes no lock, so a writer in
+    /// Opens the log in a directory for reading only. Never writes to the directory and holds no lock, so a writer in
     /// this or another process can use the log at the same time.
     ///
     /// The log shows its records as they were at one moment during this call. Call [`Log::refresh`] to see what the
@@ -52,12 +52,18 @@ impl Log<FsBackend> {
     /// itself and answers from the new state: with [`Error::OffsetOutOfRange`], or with the record that has this offset
     /// now.
     ///
-    /// If the log is a server's stream, its newest records may still be in the server's journal and not visible here.
-    /// On Unix, [`Log::limitations`] then includes [`Limitation::Journal`].
+    /// While a writer has the log open, only the records that it has synced are visible, because a power cut could give
+    /// the offsets of the others to new records. Without a writer, all whole records in the files are visible, as they
+    /// would be to the next writer. To read records before their sync, set [`Options::durability`](Options::durability())
+    /// to [`Durability::Written`]. A reader never syncs.
+    ///
+    /// If the log is a server's stream whose newest records are in the server's journal, the call asks the server to
+    /// write them to the directory, and waits up to 30 seconds for that. Later records appear when the server has
+    /// written them there, so [`Log::limitations`] includes [`Limitation::Journal`].
     ///
     /// Every record that is returned was in the log at some time, exactly as it was appended. The records of one
     /// [`Log::read_batch`] were in the log at the same time. A [`Log::scan`] may continue in a later state of the log
-    /// than it began in, but never in an earlier one.
+    /// than it began in, but never in an earlier one. It fails if records that it has returned were replaced.
     ///
     /// If the writer is truncating or resetting the log during the call, the opened log may still have a prefix of the
     /// records that are being removed. It may also be empty, with a next offset that is not the final one yet. If a
@@ -82,7 +88,8 @@ impl Log<FsBackend> {
     /// # Errors
     ///
     /// [`Error::Io`] if the directory is missing or cannot be read, or if the writer changed the files during every
-    /// attempt to open them; [`Error::InvalidArgument`] if the directory holds no log.
+    /// attempt to open them; [`Error::InvalidArgument`] if the directory holds no log; [`Error::Journaled`] if a
+    /// server has stopped, or does not write the stream, while records of it are in its journal.
     pub fn open_read_only(directory: impl AsRef<Path>, options: Options) -> Result<Self> {
         Self::open_read_only_on(FsBackend::open_read_only(directory)?, options)
     }

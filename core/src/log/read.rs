@@ -130,11 +130,23 @@ impl<B: Backend> Log<B> {
     /// ```
     #[must_use]
     pub fn durable_offset(&self) -> Offset {
-        self.shared.commit.durable()
+        let durable = self.shared.commit.durable();
+        match self.shared.status.is_read_only() {
+            // A refresh shows records only after it has found them durable.
+            true => durable.min(self.next_offset()),
+            false => durable,
+        }
     }
 
-    /// Updates a log that was opened read-only: picks up everything that a writer appended, synced or removed before
-    /// this call. After the call, records that were removed before it can no longer be read. (Until then some of them
+    /// Returns how often a read-only log has found its last store replaced, as every truncation, reset and restore does.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn replacements(&self) -> u64 {
+        self.shared.reader.replacements()
+    }
+
+    /// Updates a log that was opened read-only: picks up everything that a writer synced or removed before this
+    /// call, and with a weaker [`Options::durability`](Options::durability()) also what it only wrote. After the call, records that were removed before it can no longer be read. (Until then some of them
     /// can: see `Log::open_read_only`.) If the log has no segments, because a reset is in progress or was interrupted,
     /// it is empty. On a log opened for writing the call does nothing.
     ///

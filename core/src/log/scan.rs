@@ -1,10 +1,17 @@
 //! Iterates over the records of a log.
 
-use std::ops::{Bound, Range, RangeBounds};
+use std::{
+    ops::{Bound, Range, RangeBounds},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 
-use super::shared::chunk::Chunk;
+use super::{
+    history::{ReadHistory, ScanTruncation},
+    shared::{chunk::Chunk, subscribers::Truncation},
+    subscribe::{Source, history_of},
+};
 #[cfg(doc)]
 use crate::Gap;
 use crate::{
@@ -17,10 +24,14 @@ const SCAN_BYTES: usize = 256 << 10;
 
 /// # Scanning
 impl<B: Backend> Log<B> {
-    /// Iterates over the records in a range of offsets. If the range begins below the lowest offset, the scan starts at
-    /// the lowest offset. Offsets in a [gap](Gap) are skipped. If the range goes beyond the log, the scan runs until it
-    /// catches up with the end of the log. So it includes records that are appended in the meantime, and ends earlier
-    /// if records are truncated.
+    /// Iterates over the records in a range of offsets. Offsets in a [gap](Gap) are skipped. If the range goes beyond the
+    /// log, the scan runs until it catches up with the end of the log. So it includes records that are appended in the
+    /// meantime, and ends earlier if records are truncated.
+    ///
+    /// A range without a start, such as `..`, covers whichever records the log still has. With a start, the scan returns
+    /// [`Error::OffsetOutOfRange`] when it reaches a record that was removed from the beginning of the log, before or
+    /// during the scan. Any scan returns [`Error::Truncated`] if records that it has returned were truncated, and new
+    /// ones have taken offsets in its range.
     ///
     /// For a damaged record the iterator returns an `Err`, and then continues after it. Any other error ends the scan.
     ///
@@ -39,9 +50,9 @@ impl<B: Backend> Log<B> {
     /// ```
     pub fn scan(&self, range: impl RangeBounds<Offset>) -> Scan<'_, B> {
         let from = match range.start_bound() {
-            Bound::Included(&from) => from,
-            Bound::Excluded(&before) => before.next(),
-            Bound::Unbounded => Offset(0),
+            Bound::Included(&from) => Some(from),
+            Bound::Excluded(&before) => Some(before.next()),
+            Bound::Unbounded => None,
         };
         let end = match range.end_bound() {
             Bound::Included(&last) => Some(last.next()),
@@ -50,8 +61,10 @@ impl<B: Backend> Log<B> {
         };
         Scan {
             log: self,
-            next: from.max(self.lowest_offset()),
+            next: from.unwrap_or_else(|| self.lowest_offset()),
             end,
+            has_start: from.is_some(),
+            returned: None,
             chunk: None,
             alone: None,
             ended: false,
@@ -61,7 +74,8 @@ impl<B: Backend> Log<B> {
     /// Iterates over the records, starting with the first one whose timestamp is `timestamp_ms` or later, in
     /// milliseconds since 1970-01-01 UTC. Later records can have earlier timestamps. A record without a timestamp
     /// counts as having the timestamp of the next record that has one. Removed records do not count, so
-    /// [redacting](Log::redact) a record with a wrong time corrects the search.
+    /// [redacting](Log::redact) a record with a wrong time corrects the search. A later removal that overtakes the scan
+    /// is an error, as in [`Log::scan`].
     ///
     /// The starting record is found by binary search, which works because each frame stores the maximum timestamp so
     /// far. If the record with that maximum was removed, the search reads on from there, and remembers which segments
@@ -98,6 +112,7 @@ impl<B: Backend> Log<B> {
         // Read the next offset first, so that a record that is appended during the search is not skipped.
         let next = self.next_offset();
         let mut scan = self.scan_from_time(timestamp_ms)?;
+        scan.has_start = false;
         let from = scan.next;
         match scan.next() {
             Some(Ok(record)) => Ok(record.offset()),
@@ -136,10 +151,23 @@ pub struct Scan<'a, B: Backend = DefaultBackend> {
     next: Offset,
     /// The exclusive end of the scan. With `None`, the scan runs until it catches up with the end of the log.
     end: Option<Offset>,
+    /// Whether the caller has chosen the first offset, and so must learn of records that were removed after it.
+    has_start: bool,
+    /// Set at the first read.
+    returned: Option<Returned>,
     chunk: Option<Chunk<B>>,
     /// Owns the record that [`Scan::next_borrowed`] last lent out, if that record did not come from `chunk`.
     alone: Option<Record>,
     ended: bool,
+}
+
+/// What a scan needs to notice that records which it has returned were replaced.
+struct Returned {
+    /// The offset after the highest one, or 0.
+    to: Offset,
+    notices: Arc<Truncation>,
+    history: Option<ReadHistory>,
+    truncation: ScanTruncation,
 }
 
 impl<B: Backend> std::fmt::Debug for Scan<'_, B> {
@@ -167,22 +195,34 @@ impl<B: Backend> DoubleEndedIterator for Scan<'_, B> {
     /// Returns the next record from the back. The first call freezes the end of the scan, so records appended later are
     /// excluded.
     fn next_back(&mut self) -> Option<Self::Item> {
-        let log_end = self.log.next_offset();
-        let mut end = self.end.map_or(log_end, |end| end.min(log_end));
+        self.prepare_read();
         let (last, record) = loop {
+            let log_end = self.log.next_offset();
+            let end = self.end.map_or(log_end, |end| end.min(log_end));
             self.end = Some(end);
             if self.ended || self.next >= end {
                 return None;
             }
             let last = Offset(end.0 - 1);
-            match self.log.read(last) {
-                Err(Error::Gap { first, .. }) => end = first,
-                // The log was truncated in the meantime, at either end.
-                Err(Error::OffsetOutOfRange { lowest, .. }) if last < lowest => end = self.next,
-                Err(Error::OffsetOutOfRange { next, .. }) if last >= next => end = next,
-                record => break (last, record),
+            let read = self.log.read(last);
+            match self.is_read_current(last) {
+                Ok(true) => {}
+                Ok(false) => continue,
+                Err(e) => break (last, Err(e)),
             }
+            self.end = Some(match read {
+                Err(Error::Gap { first, .. }) => first,
+                // The log was truncated in the meantime, at either end.
+                Err(Error::OffsetOutOfRange { lowest, .. }) if last < lowest && !self.has_start => {
+                    self.next
+                }
+                Err(Error::OffsetOutOfRange { next, .. }) if last >= next => next,
+                record => break (last, record),
+            });
         };
+        if let Ok(record) = &record {
+            self.note_returned(record);
+        }
         self.end = Some(last);
         Some(record.inspect_err(|e| match e {
             Error::Corrupt {
@@ -252,42 +292,102 @@ impl<'a, B: Backend> Scan<'a, B> {
     /// frame is not valid.
     #[cold]
     fn next_from_log(&mut self) -> Option<Result<Record>> {
+        self.prepare_read();
         if self.steps_over_gap()
             && let Some((chunk, frame, layout)) = self.next_in_chunk()
         {
             return Some(Ok(Record::of(chunk.slice(frame), layout)));
         }
-        self.chunk = None;
         loop {
-            let at_end = self.end.is_some_and(|end| self.next >= end);
-            if self.ended || at_end || self.next >= self.log.next_offset() {
+            self.chunk = None;
+            if self.ended || self.end.is_some_and(|end| self.next >= end) {
                 return None;
             }
+            let (shared, offset) = (&self.log.shared, self.next);
             // Read through the log, which handles wrong indexes and replaced files.
-            let found = self
-                .log
-                .shared
-                .reader
-                .in_segment(self.next, |segment| segment.read(self.next));
-            return match found {
+            let read = || (shared.reader).in_segment(offset, |segment| segment.read(offset));
+            let found = (offset < self.log.next_offset()).then(read);
+            if matches!(found, Some(Ok(_))) {
+                // Ignore an error: the next call then reads the record through the log.
+                self.chunk = Chunk::read(&shared.segments, offset.next(), SCAN_BYTES).ok();
+            }
+            match self.is_read_current(offset) {
+                Ok(true) => {}
+                Ok(false) => continue,
+                Err(e) => {
+                    (self.chunk, self.ended) = (None, true);
+                    return Some(Err(e));
+                }
+            }
+            return match found? {
                 Ok(record) => {
-                    self.next = self.next.next();
-                    // Ignore an error: the next call then reads the record through the log.
-                    self.chunk = Chunk::read(&self.log.shared.segments, self.next, SCAN_BYTES).ok();
+                    self.next = offset.next();
+                    self.note_returned(&record);
                     Some(Ok(record))
                 }
                 Err(e) if let Error::Gap { next, .. } = *e => {
                     self.next = next;
                     continue;
                 }
-                Err(e) if e.is_out_of_range() && self.next < self.log.lowest_offset() => {
+                Err(e)
+                    if e.is_out_of_range()
+                        && !self.has_start
+                        && offset < self.log.lowest_offset() =>
+                {
                     self.next = self.log.lowest_offset();
                     continue;
                 }
                 // The next record was truncated in the meantime.
-                Err(e) if e.is_out_of_range() && self.next >= self.log.next_offset() => None,
+                Err(e) if e.is_out_of_range() && offset >= self.log.next_offset() => None,
                 Err(e) => Some(Err(self.pass_over(e).into())),
             };
+        }
+    }
+
+    /// Begins to watch for truncations, or notes the last record that the fast path has returned.
+    fn prepare_read(&mut self) {
+        let shared = &self.log.shared;
+        let returned = self.returned.get_or_insert_with(|| {
+            let mut history = history_of(shared);
+            // A log's version and offsets are in memory, so this cannot fail.
+            let _ = history.as_mut().map(|it| it.begin(&mut Source(shared)));
+            Returned {
+                to: Offset(0),
+                notices: shared.status.watch_truncations(),
+                history,
+                truncation: ScanTruncation::default(),
+            }
+        });
+        if let Some(chunk) = self.chunk.as_ref().filter(|it| !it.consumed().is_empty()) {
+            returned.note(Offset(self.next.0 - 1), chunk.consumed());
+        }
+    }
+
+    fn note_returned(&mut self, record: &Record) {
+        if let Some(returned) = &mut self.returned {
+            returned.note(record.offset(), record.frame());
+        }
+    }
+
+    /// Call this after a read of `offset`. Returns `false` if it must be repeated, because the log was truncated.
+    fn is_read_current(&mut self, offset: Offset) -> Result<bool> {
+        let (log, Some(returned)) = (self.log, &mut self.returned) else {
+            return Ok(true);
+        };
+        let mut next = returned.notices.take();
+        // If the log is shorter, the notice has its end. A scan knows too few checksums to confirm that.
+        if let Some(history) = &mut returned.history
+            && cfg!(not(target_os = "unknown"))
+            && log.next_offset() >= returned.to
+        {
+            let replaced = history.check(&mut Source(&log.shared), returned.to)?;
+            next = next.into_iter().chain(replaced).min();
+        }
+        next.inspect(|&next| returned.truncation.note(next, returned.to));
+        let end = || log.next_offset().min(self.end.unwrap_or(Offset(u64::MAX)));
+        match returned.truncation.reused_below(end) {
+            Some(next) => Err(Error::Truncated { offset, next }),
+            None => Ok(next.is_none()),
         }
     }
 
@@ -307,5 +407,15 @@ impl<'a, B: Backend> Scan<'a, B> {
             None => self.ended = true,
         }
         e
+    }
+}
+
+impl Returned {
+    /// Notes a record. `bytes` end with its frame.
+    fn note(&mut self, offset: Offset, bytes: &[u8]) {
+        self.to = self.to.max(offset.next());
+        if let Some(history) = &mut self.history {
+            history.note(offset, bytes);
+        }
     }
 }

@@ -41,7 +41,7 @@ mod status;
 )]
 pub(super) mod subscribers;
 pub(super) mod truncator;
-mod worker;
+pub(super) mod worker;
 mod writer;
 
 use std::sync::Arc;
@@ -114,6 +114,10 @@ impl<B: Backend> Shared<B> {
         options.segment_bytes_max = reduced.unwrap_or(options.segment_bytes_max);
         let read_only = read_only || backend.is_read_only();
         let opened = if read_only {
+            #[cfg(not(target_family = "wasm"))]
+            if let Some(directory) = backend.path() {
+                super::wait_for_journal(directory, &options)?;
+            }
             open_existing(&backend, &options)?
         } else {
             open_to_write(&backend, &options)?

@@ -2,16 +2,19 @@
 
 #[cfg(not(target_family = "wasm"))]
 use std::time::Duration;
-use std::{fmt, sync::Arc};
+use std::{fmt, ops::Range, sync::Arc};
 
-use super::shared::{Shared, chunk::Chunk, subscribers::Truncation};
+use super::{
+    history::{HistorySource, ReadHistory},
+    shared::{Shared, chunk::Chunk, subscribers::Truncation},
+};
 #[cfg(not(target_family = "wasm"))]
 use super::{
     shared::subscribers::Postponed, shared::subscribers::Sleeper, shared::subscribers::Waiting,
 };
 #[cfg(not(target_family = "wasm"))]
 use crate::sync::Instant;
-use crate::{Backend, DefaultBackend, Error, Log, Offset, Record, Result};
+use crate::{Backend, DefaultBackend, Error, Frame, Log, Offset, Record, Result};
 
 /// The number of bytes that a subscription reads at a time if the segment is not mapped into memory.
 const READ_BYTES: usize = 256 << 10;
@@ -36,7 +39,8 @@ const READ_BYTES: usize = 256 << 10;
 ///   The error contains the `lowest` offset of the log.
 /// * [`Error::Truncated`]: [`Log::truncate_after`] or [`Log::reset`] removed records that the subscription had already
 ///   passed. New records get their offsets. The error contains the first of these offsets as `next`. Kafka's consumers
-///   and `tail -F` would continue there. A subscription has passed all offsets below the one that it began at.
+///   and `tail -F` would continue there. A subscription has passed all offsets below the one that it began at. So this
+///   is also its first result if it begins past the end of the log, as a saved offset can after a restore.
 /// * [`Error::Poisoned`]: no more records will come until the log is opened again.
 ///
 /// The subscription also ends when the log is closed or dropped, after it has returned the remaining records. Some of
@@ -54,16 +58,21 @@ const READ_BYTES: usize = 256 << 10;
 /// least 1 ms and at most 100 ms. If several subscriptions of the log wait, one of them polls for all. Other readers of
 /// the log still need [`Log::refresh`] to notice that older records were redacted or compacted.
 ///
-/// A poll sees only where the log ends now. If the log is truncated and grows again between two polls, `next` in
-/// [`Error::Truncated`] is that end, although records below it were replaced too. If the log has regained its length or
-/// reached the subscription's offset, there is no error. The subscription does not return the records that it so misses.
+/// With the default options, a record arrives once its writer has synced it: see `Log::open_read_only`.
 ///
-/// [`Subscription::try_next`] and streams do not poll the files. They find new records after a call of
-/// [`Log::refresh`], which also wakes streams.
+/// The log may be truncated and grow again between two polls, or a restore may replace it. To notice that, the
+/// subscription keeps up to 64 KiB of checksums: those of the last 1,024 records that it has returned, of up to 256
+/// before the offset that it began at, and of a sample of older ones. So `next` in [`Error::Truncated`] is exact for
+/// recent records. Further back it can be too low, typically by an eighth of its distance, and unchanged records then
+/// come again. A record that was replaced by the same bytes, including its time, counts as unchanged.
+///
+/// A stream polls in the same way. [`Subscription::try_next`] does not: it finds new records after a call of
+/// [`Log::refresh`].
 ///
 /// # In wasm
 ///
-/// There are no threads that could wait, so `next_timeout` and the `Iterator` implementation are missing.
+/// There are no threads that could wait, so `next_timeout` and the `Iterator` implementation are missing, and the
+/// stream of a read-only log waits for a call of [`Log::refresh`].
 ///
 /// # Example
 ///
@@ -93,9 +102,9 @@ pub struct Subscription<B: Backend = DefaultBackend> {
     next: Offset,
     chunk: Option<Chunk<B>>,
     truncation: Arc<Truncation>,
+    /// Only for a read-only log, which does not learn of every truncation.
+    history: Option<ReadHistory>,
     ended: bool,
-    /// The `next` of the [`Error::Truncated`] that has ended the subscription.
-    truncated_to: Option<Offset>,
     #[cfg(not(target_family = "wasm"))]
     pace: Pace,
 }
@@ -115,7 +124,7 @@ pub enum Next {
 /// # Subscribing
 impl<B: Backend> Log<B> {
     /// Returns a subscription to the records from `from` on, including those that are appended later. If `from` is past
-    /// the end of the log, the subscription waits until a record has this offset. See [`Subscription`].
+    /// the end of the log, the subscription begins with [`Error::Truncated`]. See [`Subscription`].
     ///
     /// A subscription can be sent to another thread if the log can. A log can have any number of subscriptions.
     ///
@@ -124,8 +133,9 @@ impl<B: Backend> Log<B> {
     /// ```
     /// # use proglog::{Log, MemoryBackend, Offset, Options};
     /// let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+    /// log.append("a")?;
     /// let subscription = log.subscribe(Offset(1));
-    /// log.append_batch(["a", "b", "c"])?;
+    /// log.append_batch(["b", "c"])?;
     /// log.close()?; // otherwise the subscription would wait for more records
     /// let records: Vec<_> = subscription.collect::<Result<_, _>>()?;
     /// assert_eq!(records.len(), 2);
@@ -133,13 +143,24 @@ impl<B: Backend> Log<B> {
     /// ```
     #[must_use]
     pub fn subscribe(&self, from: Offset) -> Subscription<B> {
+        let mut subscription = self.resubscribe(from);
+        subscription.history = history_of(&self.shared);
+        subscription.note_start();
+        subscription
+    }
+
+    /// Continues a subscription of the log that this one replaces after a failure. The caller compares the two logs, so
+    /// this waits if `from` is past the end.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn resubscribe(&self, from: Offset) -> Subscription<B> {
         Subscription {
             shared: Arc::clone(&self.shared),
             next: from,
             chunk: None,
             truncation: self.shared.status.watch_truncations(),
+            history: None,
             ended: false,
-            truncated_to: None,
             #[cfg(not(target_family = "wasm"))]
             pace: Pace::default(),
         }
@@ -167,13 +188,14 @@ impl<B: Backend> Subscription<B> {
         self.next
     }
 
-    /// Continues at another offset, even if an error has ended the subscription. Seeking to
-    /// [`Subscription::offset`] keeps an [`Error::Truncated`] that has not been returned yet.
+    /// Continues at another offset, even if an error has ended the subscription. If the offset is past the end of the
+    /// log, the next result is [`Error::Truncated`]. An earlier truncation that was not reported yet still is, unless
+    /// the subscription seeks forwards.
     pub fn seek(&mut self, to: Offset) {
         self.chunk = None;
-        // A pending notice applied to the old offset. But a caller that follows one truncation must learn of the next.
-        if self.truncated_to.take().is_none_or(|next| to > next) && to != self.next {
+        if to > self.next {
             self.truncation.take();
+            self.history = self.history.take().map(|_| ReadHistory::default());
         }
         // Polls have ignored rewrites of the segments behind the subscription.
         #[cfg(not(target_family = "wasm"))]
@@ -182,6 +204,25 @@ impl<B: Backend> Subscription<B> {
         }
         self.next = to;
         self.ended = false;
+        self.note_start();
+    }
+
+    /// Checks that the log has the offsets below the next one, which count as passed, and remembers their records.
+    fn note_start(&mut self) {
+        let shared = &*self.shared;
+        let end = || shared.segments.list().next_offset();
+        if self.next > end() && shared.status.is_read_only() {
+            // If this fails, the end stays, and the subscription reports it.
+            let _ = shared.reader.poll();
+        }
+        if let Some(history) = &mut self.history {
+            // With fewer checksums, a truncation is only reported too low.
+            let _ = history.seek(&mut Source(shared), self.next);
+        }
+        let end = end();
+        if self.next > end {
+            self.truncation.note(end);
+        }
     }
 
     #[inline]
@@ -191,6 +232,9 @@ impl<B: Backend> Subscription<B> {
         }
         let (bytes, frame, layout) = self.chunk.as_mut()?.next(self.next)?;
         let record = Record::of(bytes.slice(frame), layout);
+        if let Some(history) = &mut self.history {
+            history.note(self.next, record.frame());
+        }
         self.next = self.next.next();
         Some(record)
     }
@@ -206,6 +250,9 @@ impl<B: Backend> Subscription<B> {
         if let Some(chunk) = &mut self.chunk {
             let after = chunk.after_gaps(self.next);
             if after > self.next && !self.truncation.is_pending() {
+                if let Some(history) = &mut self.history {
+                    history.note_without_record(self.next..after);
+                }
                 self.next = after;
                 return self.try_next();
             }
@@ -215,16 +262,33 @@ impl<B: Backend> Subscription<B> {
             self.chunk = None;
             let found = self.read_on();
             // Check for truncation after the read, so as not to return a new record that reuses a truncated offset.
-            if let Some(next) = self.truncation.take() {
+            let notice = self.truncation.take();
+            let replaced = (self.history.as_mut())
+                .map_or(Ok(None), |it| it.follow(&mut Source(&self.shared), before));
+            let replaced = match replaced {
+                Ok(replaced) => replaced,
+                Err(e) => {
+                    self.next = before;
+                    notice.inspect(|&next| self.truncation.note(next));
+                    return self.end_with(e);
+                }
+            };
+            if let Some(next) = notice.into_iter().chain(replaced).min() {
                 self.next = before;
                 self.ended = false;
                 if next < before {
                     let offset = before;
-                    self.truncated_to = Some(next);
                     return self.end_with(Error::Truncated { offset, next });
                 }
                 // The record may have been read before the truncation, so read again.
                 continue;
+            }
+            match (&mut self.history, &found) {
+                (Some(history), Ok(Next::Record(record))) => {
+                    history.note(record.offset(), record.frame())
+                }
+                (Some(history), _) => history.note_without_record(before..self.next),
+                (None, _) => {}
             }
             return found;
         }
@@ -284,6 +348,40 @@ impl<B: Backend> Subscription<B> {
         self.chunk = None;
         self.ended = true;
         Err(e)
+    }
+}
+
+/// Returns an empty history if the log needs one. In a browser no one else writes.
+pub(super) fn history_of<B: Backend>(shared: &Shared<B>) -> Option<ReadHistory> {
+    (cfg!(not(target_os = "unknown")) && shared.status.is_read_only()).then(ReadHistory::default)
+}
+
+/// A log as the source of a [`ReadHistory`].
+pub(super) struct Source<'a, B: Backend>(pub(super) &'a Shared<B>);
+
+impl<B: Backend> HistorySource for Source<'_, B> {
+    type Error = Error;
+
+    #[inline]
+    fn version(&mut self) -> Result<u64> {
+        Ok(self.0.reader.replacements())
+    }
+
+    fn offsets(&mut self) -> Result<Range<Offset>> {
+        let list = self.0.segments.list();
+        Ok(list.lowest()..list.next_offset())
+    }
+
+    fn wait_for_version(&mut self) {
+        self.0.segments.wait_for_removal();
+    }
+
+    fn frame(&mut self, offset: Offset) -> Result<Option<Frame>> {
+        match self.0.reader.read(offset) {
+            Ok(record) => Ok(Some(Frame::Record(record))),
+            Err(e) if e.is_corrupt() || e.is_out_of_range() => Ok(None),
+            Err(e) => e.gap().map(|gap| Some(Frame::Gap(gap))).ok_or(e.into()),
+        }
     }
 }
 
@@ -411,16 +509,18 @@ pub use stream::SubscriptionStream;
 mod stream {
     use std::{
         pin::Pin,
-        task::{Context, Poll},
+        task::{Context, Poll, Waker},
     };
 
     use futures_core::Stream;
 
     use super::{Next, Subscription};
     use crate::{Backend, DefaultBackend, Record, Result, log::shared::subscribers::Waiting};
+    #[cfg(not(target_family = "wasm"))]
+    use crate::{log::TimedWake, sync::Instant};
 
-    /// A [`Subscription`] as a [`Stream`], for any async executor. Appends wake it, so it needs neither a thread nor a
-    /// timer.
+    /// A [`Subscription`] as a [`Stream`], for any async executor. Appends wake it. On a log opened read-only, a
+    /// thread that all logs share wakes it for each poll of the files.
     ///
     /// The appending thread calls the waker, and so may one that is compacting or shipping the log. So the waker should
     /// only schedule the task, as the wakers of executors do, and not run it.
@@ -446,6 +546,9 @@ mod stream {
     pub struct SubscriptionStream<B: Backend = DefaultBackend> {
         subscription: Subscription<B>,
         waiting: Option<Waiting>,
+        /// Wakes the stream of a read-only log for its next poll.
+        #[cfg(not(target_family = "wasm"))]
+        timer: Option<TimedWake>,
     }
 
     impl<B: Backend> std::fmt::Debug for SubscriptionStream<B> {
@@ -463,6 +566,8 @@ mod stream {
             SubscriptionStream {
                 subscription: self,
                 waiting: None,
+                #[cfg(not(target_family = "wasm"))]
+                timer: None,
             }
         }
     }
@@ -478,6 +583,35 @@ mod stream {
         pub fn into_subscription(self) -> Subscription<B> {
             self.subscription
         }
+
+        /// Like [`Subscription::try_next`], but polls a read-only log if that is due, and sets the timer for the next
+        /// poll.
+        #[cfg(not(target_family = "wasm"))]
+        fn find(&mut self, waker: &Waker) -> Result<Next> {
+            let (subscription, has_waited) = (&mut self.subscription, self.timer.take().is_some());
+            let mut found = subscription.try_next()?;
+            let mut due = None;
+            if matches!(found, Next::NotYet) {
+                due = subscription.poll_if_due()?;
+            }
+            if let Some(due) = due {
+                found = subscription.try_next()?;
+                if matches!(found, Next::NotYet) {
+                    let wait = due.saturating_duration_since(Instant::now());
+                    let timer = TimedWake::after(wait, waker);
+                    self.timer = Some(timer.inspect_err(|_| subscription.ended = true)?);
+                }
+            }
+            if (has_waited || due.is_some()) && !matches!(found, Next::NotYet) {
+                subscription.pace.found = Some(Instant::now());
+            }
+            Ok(found)
+        }
+
+        #[cfg(target_family = "wasm")]
+        fn find(&mut self, _: &Waker) -> Result<Next> {
+            self.subscription.try_next()
+        }
     }
 
     impl<B: Backend> Stream for SubscriptionStream<B> {
@@ -489,7 +623,7 @@ mod stream {
         ) -> Poll<Option<Self::Item>> {
             let this = &mut *self;
             loop {
-                let found = match this.subscription.try_next() {
+                let found = match this.find(context.waker()) {
                     Ok(Next::Record(record)) => Some(Ok(record)),
                     Ok(Next::Ended) => None,
                     Err(e) => Some(Err(e)),

@@ -823,7 +823,7 @@ impl<F: BackendFile> SegmentFiles<F> {
     /// Returns the offset below which the index file now confirms all records. Only for a read-only segment. `known` is
     /// an earlier durable offset, from which the search starts.
     pub(crate) fn confirmed_to(&self, known: Offset) -> Result<Offset, BoxedError> {
-        let shown = self.next_offset().since(self.base());
+        let shown = self.published_to().since(self.base());
         let known = known.0.saturating_sub(self.base().0).min(shown);
         let there = self.index.entries_in_file(known, shown)?;
         Ok(self.base().plus(there))
@@ -832,7 +832,7 @@ impl<F: BackendFile> SegmentFiles<F> {
     /// Adds the records that another process appended since the last call. Use it only for a segment that was opened
     /// read-only. Returns `false` if records were removed, so that the segment must be opened again.
     pub(crate) fn refresh(&self) -> Result<bool, BoxedError> {
-        let (end, next) = (self.store.len(), self.next_offset());
+        let (end, next) = (self.store.len(), self.published_to());
         let length = self.store.file_bytes()?;
         if length < end || self.store.is_removed()? || self.index.is_removed()? {
             return Ok(false);

@@ -32,7 +32,7 @@ pub(crate) struct SegmentFiles<F> {
     /// The offset after the last record that was published. Readers see fewer records if some were truncated.
     next: AtomicU64,
     /// The first truncated offset, or `u64::MAX`. Separate from `next`, so that a late `publish` cannot make truncated
-    /// records visible again.
+    /// records visible again. In a read-only log, the first offset that it does not show yet.
     truncated: AtomicU64,
     pub(super) store: StoreFile<F>,
     pub(super) index: Index<F>,
@@ -85,6 +85,22 @@ impl<F: BackendFile> SegmentFiles<F> {
     /// Hides all records from `next` on, because they were truncated.
     pub(crate) fn hide_from(&self, next: Offset) {
         self.truncated.fetch_min(next.0.max(self.base.0), Release);
+    }
+
+    /// Hides the records from `next` on, and no others. Only for a read-only segment.
+    pub(crate) fn show_to(&self, next: Offset) {
+        self.truncated.store(next.0.max(self.base.0), Release);
+    }
+
+    /// Returns the offset after the last published record, even if it is hidden.
+    pub(crate) fn published_to(&self) -> Offset {
+        Offset(self.next.load(Acquire))
+    }
+
+    /// Like [`SegmentFiles::read`], but also reads a hidden record. Returns `None` unless the offset is published.
+    pub(crate) fn read_hidden(&self, offset: Offset) -> Option<Result<Record, BoxedError>> {
+        let is_published = (self.base..self.published_to()).contains(&offset);
+        is_published.then(|| self.record_at(offset, self.position(offset)?, None))
     }
 
     /// Returns the length of all frames in the store, in bytes.

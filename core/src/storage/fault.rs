@@ -61,6 +61,8 @@ const PAGE_BYTES: usize = 4096;
 #[derive(Clone, Default)]
 pub struct FaultBackend {
     disk: Arc<Mutex<Disk>>,
+    /// Has a weak reference for each file that is open for writing.
+    writers: Arc<()>,
 }
 
 impl std::fmt::Debug for FaultBackend {
@@ -196,6 +198,7 @@ impl FaultBackend {
     fn of(disk: Disk) -> Self {
         Self {
             disk: Arc::new(Mutex::new(disk)),
+            writers: Arc::default(),
         }
     }
 
@@ -473,7 +476,12 @@ impl Backend for FaultBackend {
             disk: self.clone(),
             file,
             _handle: Arc::clone(&disk.files[file].handles),
+            _writer: (access != Access::Read).then(|| Arc::downgrade(&self.writers)),
         })
+    }
+
+    fn may_have_writer(&self) -> bool {
+        Arc::weak_count(&self.writers) > 0
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -543,6 +551,7 @@ pub struct FaultFile {
     disk: FaultBackend,
     file: usize,
     _handle: Arc<()>,
+    _writer: Option<std::sync::Weak<()>>,
 }
 
 impl BackendFile for FaultFile {

@@ -370,6 +370,23 @@ impl Backend for FsBackend {
         self.lock().is_none_or(|lock| lock.is_none())
     }
 
+    #[cfg(not(target_family = "wasm"))]
+    fn may_have_writer(&self) -> bool {
+        system::Lock::is_held(&self.directory).unwrap_or(true)
+    }
+
+    /// WASI has no locks, so ask the host through a path that only such a host finds.
+    #[cfg(all(target_os = "wasi", target_env = "p1"))]
+    fn may_have_writer(&self) -> bool {
+        let answer = fs::symlink_metadata(self.directory.join("proglog.lock/free"));
+        !answer.is_ok_and(|it| it.len() == 1)
+    }
+
+    #[cfg(not(target_family = "wasm"))]
+    fn path(&self) -> Option<&Path> {
+        Some(&self.directory)
+    }
+
     fn list(&self) -> io::Result<Vec<String>> {
         uninterrupted(|| system::list(&self.directory))
     }
@@ -735,7 +752,7 @@ fn create_directory(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn show(path: &Path) -> String {
+pub(crate) fn show(path: &Path) -> String {
     path.display().to_string()
 }
 

@@ -24,7 +24,8 @@ pub enum Limitation {
     DirectorySync,
     /// The file system cannot make the drive empty its cache.
     DriveCache,
-    /// The log is a server's stream that is open for reading, and its newest records may be only in the server's journal.
+    /// The log is a server's stream that is open for reading. Records that were appended after it was opened may appear
+    /// late, because they are only in the server's journal at first.
     Journal,
 }
 

@@ -29,6 +29,8 @@ use super::{Access, Backend, BackendFile};
 #[derive(Clone, Default)]
 pub struct MemoryBackend {
     files: Arc<Mutex<Files>>,
+    /// Has a weak reference for each file that is open for writing.
+    writers: Arc<()>,
 }
 
 impl std::fmt::Debug for MemoryBackend {
@@ -105,15 +107,23 @@ impl Backend for MemoryBackend {
 
     fn open(&self, name: &str, access: Access) -> io::Result<MemoryFile> {
         let mut files = self.files();
-        match files.get(name) {
-            Some(file) => Ok(file.clone()),
+        let file = match files.get(name) {
+            Some(file) => file.clone(),
             None if access == Access::Create => {
                 let file = MemoryFile::default();
                 files.insert(name, file.clone());
-                Ok(file)
+                file
             }
-            None => Err(io::ErrorKind::NotFound.into()),
-        }
+            None => return Err(io::ErrorKind::NotFound.into()),
+        };
+        Ok(MemoryFile {
+            _writer: (access != Access::Read).then(|| Arc::downgrade(&self.writers)),
+            ..file
+        })
+    }
+
+    fn may_have_writer(&self) -> bool {
+        Arc::weak_count(&self.writers) > 0
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -148,6 +158,7 @@ impl Backend for MemoryBackend {
 pub struct MemoryFile {
     bytes: Arc<Mutex<Vec<u8>>>,
     is_removed: Arc<AtomicBool>,
+    _writer: Option<std::sync::Weak<()>>,
 }
 
 impl std::fmt::Debug for MemoryFile {
@@ -160,7 +171,7 @@ impl MemoryFile {
     fn of(bytes: Vec<u8>) -> Self {
         Self {
             bytes: Arc::new(Mutex::new(bytes)),
-            is_removed: Arc::default(),
+            ..Self::default()
         }
     }
 

@@ -95,7 +95,7 @@ fn an_append_beside_a_close_is_stored_if_and_only_if_it_succeeds() -> Result<()>
                 (0..).take_while(is_stored).count() as u64
             })
         });
-        log.subscribe(Offset(10)).next();
+        log.subscribe(Offset(0)).nth(10);
         log.close()?;
         let acknowledged = appenders.map(|it| it.join().unwrap()).iter().sum();
         let log = Log::open(&directory, Options::new())?;

@@ -2,7 +2,10 @@
 
 use std::{sync::mpsc, thread, time::Duration};
 
-use proglog::{Backend, Error, Log, MemoryBackend, Next, Offset, Options, Result};
+use proglog::{
+    Backend, Durability, Error, Fault, FaultBackend, Log, MemoryBackend, Next, Offset, Options,
+    Result,
+};
 
 use super::{
     hooked::{Hooked, Moment},
@@ -26,9 +29,10 @@ fn polls_and_refreshes_do_not_scan_a_segment_again() -> Result<()> {
             .read(Offset(1))
             .map(|_| Vec::from_iter(calls.try_iter()))
     };
+    let mut subscription = reader.subscribe(Offset(4));
     read()?;
     let usual = read()?;
-    reader.subscribe(Offset(4)).next_timeout(Duration::ZERO)?;
+    subscription.next_timeout(Duration::ZERO)?;
     assert_eq!(read()?, usual);
     reader.refresh()?;
     reader.refresh()?;
@@ -110,5 +114,78 @@ fn a_subscription_that_seeks_past_a_truncation_forgets_earlier_notices() -> Resu
     log.append_batch(["B", "C", "D"])?;
     subscription.seek(log.next_offset());
     assert!(matches!(subscription.try_next()?, Next::NotYet));
+    Ok(())
+}
+
+#[test]
+fn a_reader_is_never_ahead_of_a_power_cut_and_misses_nothing_after_it() -> Result<()> {
+    for (synced, step) in (0..4).flat_map(|synced| (0..8).map(move |step| (synced, step))) {
+        let disk = FaultBackend::new();
+        let writer = Log::open_on(disk.clone(), segments_of(2))?;
+        let follower = Log::open_read_only_on(disk.clone(), Options::new())?;
+        fill(&writer, synced)?;
+        writer.append_with("written", Durability::Written)?;
+        disk.fail(disk.operations() + step, Fault::Error);
+        let acknowledged = writer.append("paid").map_or(Offset(synced), Offset::next);
+        follower.refresh()?;
+        for reader in [
+            follower,
+            Log::open_read_only_on(disk.clone(), Options::new())?,
+        ] {
+            let seen = Offset(reader.scan(..).collect::<Result<Vec<_>>>()?.len() as u64);
+            assert!(seen >= acknowledged && seen == reader.next_offset());
+            for seed in 0..10 {
+                let cut = disk.power_cut(seed);
+                let read = Log::open_read_only_on(cut.clone(), Options::new())?.next_offset();
+                assert_eq!(read, Log::open_on(cut, Options::new())?.next_offset());
+                assert!(read >= seen, "{seen} records were read, and {read} remain");
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+#[cfg(unix)]
+fn a_reader_that_asks_for_a_writer_keeps_none_out() -> Result<()> {
+    use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
+    use proglog::storage::{DirectoryLock, FsBackend};
+
+    let (directory, is_done) = (tempfile::tempdir().unwrap(), AtomicBool::new(false));
+    let files = FsBackend::open_read_only(&directory)?;
+    assert!(!files.may_have_writer());
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(SeqCst) {
+                files.may_have_writer();
+                thread::sleep(Duration::from_micros(10));
+            }
+        });
+        let is_noticed =
+            |_| DirectoryLock::acquire(&directory).is_ok_and(|_lock| files.may_have_writer());
+        let all = (0..2000).all(is_noticed);
+        is_done.store(true, SeqCst);
+        assert!(all);
+    });
+    Ok(())
+}
+
+#[test]
+fn records_stay_visible_while_a_recovery_copies_their_store() -> Result<()> {
+    let files = MemoryBackend::new();
+    fill(&Log::open_on(files.clone(), Options::new())?, 3)?;
+    files.insert("0.index", []);
+    let reader = Log::open_read_only_on(files.clone(), Options::new())?;
+    let mut subscription = reader.subscribe(Offset(3));
+    files.insert("0.store", files.get("0.store").unwrap());
+    let _writer = files
+        .open("0.store", proglog::storage::Access::Write)
+        .unwrap();
+    assert!(matches!(
+        subscription.next_timeout(Duration::ZERO)?,
+        Next::NotYet
+    ));
+    assert_eq!(reader.next_offset(), Offset(3));
     Ok(())
 }

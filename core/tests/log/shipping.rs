@@ -414,7 +414,8 @@ fn no_delivery_begins_after_its_record_was_removed() -> Result<()> {
         let (mut got, _) = ship(&outbox, |n| {
             if n == 0 {
                 remove(&outbox).unwrap();
-                kept.extend(outbox.scan(Offset(1)..).map(|it| it.unwrap().offset().0));
+                let offsets = outbox.scan(..).map(|it| it.unwrap().offset().0);
+                kept.extend(offsets.filter(|&it| it > 0));
             }
         });
         got.extend(ship(&outbox, drop).0);

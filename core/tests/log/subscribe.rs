@@ -95,19 +95,6 @@ fn timeout_record_and_end_are_different_things() {
 }
 
 #[test]
-fn from_past_the_end_it_waits_for_that_offset() {
-    let log = in_memory();
-    let waiting = thread::spawn({
-        let mut subscription = log.subscribe(Offset(25));
-        move || record(&mut subscription).offset()
-    });
-    for _ in 0..30 {
-        log.append("any").unwrap();
-    }
-    assert_eq!(waiting.join().unwrap(), Offset(25));
-}
-
-#[test]
 fn everyone_gets_every_record_in_memory() {
     everyone_gets_every_record(in_memory());
 }
@@ -603,7 +590,8 @@ fn a_log_opened_read_only_is_followed() {
         let directory = TempDir::new().unwrap();
         let writer = on_disk(directory.path());
         writer.append("0").unwrap();
-        let reader = Log::open_read_only(directory.path(), options()).unwrap();
+        let reader =
+            Log::open_read_only(directory.path(), options().durability(durability)).unwrap();
         let mut subscription = reader.subscribe(Offset(0));
         assert_eq!(record(&mut subscription).value(), b"0");
         let reading = thread::spawn(move || {
@@ -674,7 +662,7 @@ fn a_removed_log_ends_its_subscriptions() {
 mod stream {
     use std::{
         sync::{Arc, Mutex},
-        task::{Context, Poll, Wake, Waker},
+        task::{Context, Wake, Waker},
     };
 
     use futures_lite::{StreamExt, future};
@@ -732,56 +720,6 @@ mod stream {
         record(&mut subscription);
     }
 
-    #[test]
-    fn a_stream_of_a_log_opened_read_only_wakes_when_that_is_refreshed() {
-        let directory = TempDir::new().unwrap();
-        let writer = on_disk(directory.path());
-        writer.append("a").unwrap();
-        let reader = Log::open_read_only(directory.path(), options()).unwrap();
-        let mut records = reader.subscribe(Offset(1)).into_stream();
-        let reading =
-            thread::spawn(move || future::block_on(records.next()).unwrap().unwrap().offset());
-        writer.append("b").unwrap();
-        thread::sleep(Duration::from_millis(20));
-        reader.refresh().unwrap();
-        assert_eq!(reading.join().unwrap(), Offset(1));
-    }
-
-    /// A read that notices a writer's change triggers a refresh, which must also wake the stream.
-    #[test]
-    fn a_stream_of_a_log_opened_read_only_wakes_when_a_read_finds_more() {
-        let directory = TempDir::new().unwrap();
-        let writer = on_disk(directory.path());
-        let fill = |to: u64| (writer.next_offset().0..to).for_each(|n| append(&writer, n));
-        fill(40);
-        let reader = Log::open_read_only(directory.path(), options()).unwrap();
-        let mut records = reader.subscribe(Offset(40)).into_stream();
-        let woken = Arc::new(Woken::default());
-        let waker = Waker::from(Arc::clone(&woken));
-        let mut context = Context::from_waker(&waker);
-        assert!(records.poll_next(&mut context).is_pending());
-        // A refresh that finds nothing new does not wake the stream.
-        reader.refresh().unwrap();
-        assert!(!woken.0.load(SeqCst));
-        fill(60);
-        writer.truncate_before(Offset(30)).unwrap();
-        let found = reader.read(Offset(0));
-        assert!(
-            matches!(found, Err(Error::OffsetOutOfRange { .. })),
-            "{found:?}"
-        );
-        assert_eq!(reader.next_offset(), Offset(60));
-        assert!(woken.0.load(SeqCst));
-        assert!(matches!(
-            records.poll_next(&mut context),
-            Poll::Ready(Some(Ok(_)))
-        ));
-    }
-
-    fn append(log: &Log, n: u64) {
-        log.append(&value(0, n)).unwrap();
-    }
-
     /// A stream that is polled by a new task drops the waker of the old one. Here, this waker owns another stream,
     /// which is then dropped too. This must not cause a deadlock.
     #[test]
@@ -813,15 +751,6 @@ mod stream {
 
     impl Wake for Task {
         fn wake(self: Arc<Self>) {}
-    }
-
-    #[derive(Default)]
-    struct Woken(AtomicBool);
-
-    impl Wake for Woken {
-        fn wake(self: Arc<Self>) {
-            self.0.store(true, SeqCst);
-        }
     }
 }
 

@@ -63,7 +63,7 @@ pub trait Engine: Send + Sync {
         let _ = (offsets, bytes_hint, visit);
     }
     /// Iterates over the records from `from` to the end of the log, including records appended during the scan. Unlike
-    /// [`proglog::Log::scan`], this scan fails if `from` is below the lowest offset, and ends after the first error.
+    /// [`proglog::Log::scan`], this scan fails if `from` is past the end of the log, and ends after the first error.
     fn scan(&self, from: Offset) -> Records<'_> {
         scan_batches(from, |from, bytes_max| self.read_batch(from, bytes_max))
     }

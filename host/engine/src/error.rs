@@ -170,6 +170,16 @@ impl Error {
         self.details.kind
     }
 
+    /// Returns the offset at which to continue, if this [`ErrorKind::OffsetOutOfRange`] stands for a
+    /// [`proglog::Error::Truncated`].
+    #[must_use]
+    pub fn truncated_to(&self) -> Option<proglog::Offset> {
+        match self.details.fields.0.as_deref() {
+            Some(&ErrorFields::Truncated { next, .. }) => Some(next),
+            _ => None,
+        }
+    }
+
     /// Sets the flag that [`Error::is_refusal`] returns.
     #[doc(hidden)]
     pub fn with_refusal(mut self, is_refusal: bool) -> Self {

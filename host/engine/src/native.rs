@@ -37,9 +37,9 @@ pub struct NativeLog<O: Opener = Files> {
 /// signal.
 pub struct Files(PathBuf);
 
-/// Opens a log for reading, without memory-mapping its files.
+/// Opens a log for reading all that its files hold, synced or not, without memory-mapping them.
 pub fn open_to_read(directory: &Path, options: Options) -> Result<Log> {
-    Files(directory.to_owned()).open(Mode::Read, &options)
+    Files(directory.to_owned()).open(Mode::Read, &options.as_stored())
 }
 
 /// Locks an existing directory for writing and returns its files. Uses system calls instead of memory mapping, because

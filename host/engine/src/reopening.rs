@@ -430,7 +430,7 @@ impl<O: Opener> Reopening<O> {
                     // A read-only log would wait for the end of the reset, which only a writer can complete.
                     self.state_mut().log.take()
                 } else {
-                    let read_only = opener.open(Mode::Read, &self.options)?;
+                    let read_only = opener.open(Mode::Read, &self.options.clone().as_stored())?;
                     self.replace(&mut self.state_mut(), read_only)
                 };
                 none.insert(acknowledged)

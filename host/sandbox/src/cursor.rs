@@ -6,13 +6,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use proglog::{Access, Backend, BackendFile, FsFile, Offset, Options, Record};
+use proglog::{Access, Backend, BackendFile, FsFile, Offset, Options, Record, embed::ReadHistory};
 use proglog_engine::{lock, native::files_to_read, reopening::Opener};
 
 use super::{
     WasmLog,
     guest::{Fault, Guest},
     guest_log::{GuestLog, Runner},
+    removals::TruncationWatch,
 };
 use crate::{Error, ErrorKind, Mode, Result};
 
@@ -64,17 +65,29 @@ pub(super) struct Cursor<L> {
     closed_at: Option<Offset>,
     /// Reads the remaining records of a closed log.
     reader: Option<GuestLog>,
+    pub(super) truncations: Arc<TruncationWatch>,
+    /// How often the log had been reopened when the cursor last checked for truncations.
+    generation: u64,
+}
+
+/// Returns an empty history if the log is read-only, and so does not learn of every truncation.
+pub(super) fn history_of(log: &WasmLog) -> Option<ReadHistory> {
+    (log.mode == Mode::Read).then(ReadHistory::default)
 }
 
 impl<L: Deref<Target = WasmLog>> Cursor<L> {
     pub(super) fn new(log: L, next: Offset) -> Self {
-        let mut closed = Arc::default();
+        let (mut closed, mut truncations) = (Arc::default(), Arc::default());
         if !log.inner.is_inherited() {
             let mut shared = lock(&log.inner.opener().closed);
             closed = shared.upgrade().unwrap_or(closed);
             *shared = Arc::downgrade(&closed);
+            drop(shared);
+            truncations = log.removals().watch();
         }
         Self {
+            truncations,
+            generation: log.inner.generation(),
             log,
             next,
             frames: Bytes::new(),
@@ -99,6 +112,28 @@ impl<L: Deref<Target = WasmLog>> Cursor<L> {
 
     pub(super) fn seek(&mut self, to: Offset) {
         (self.next, self.frames, self.at) = (to, Bytes::new(), 0);
+    }
+
+    pub(super) fn log(&self) -> &L {
+        &self.log
+    }
+
+    /// Returns the lowest offset from which the log was truncated since the last call.
+    pub(super) fn take_truncation(&mut self) -> Option<Offset> {
+        let before = std::mem::replace(&mut self.generation, self.log.inner.generation());
+        let is_reopened = before != self.generation;
+        let shortened = is_reopened.then(|| self.log.inner.shortened_since(before));
+        (self
+            .truncations
+            .take()
+            .into_iter()
+            .chain(shortened.flatten()))
+        .min()
+    }
+
+    /// Returns the bytes up to the end of the last record that was taken from the frames.
+    pub(super) fn consumed(&self) -> &[u8] {
+        &self.frames[..self.at]
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -137,7 +172,9 @@ impl<L: Deref<Target = WasmLog>> Cursor<L> {
         let log: Result<&GuestLog> = match (&open, &mut self.reader) {
             (Ok(log), _) => Ok(log),
             (_, Some(reader)) => Ok(reader),
-            (_, none) => (opener.open(Mode::Read, &Options::new())).map(|it| &*none.insert(it)),
+            (_, none) => {
+                (opener.open(Mode::Read, &Options::new().as_stored())).map(|it| &*none.insert(it))
+            }
         };
         let frames =
             log.and_then(|log| log.call(|guest| read(guest, &mut self.next, self.read_bytes)));

@@ -387,15 +387,22 @@ impl WasiDir for GuestDir {
         if path == "." {
             return self.get_filestat().await;
         }
-        // By this path, the guest asks for `Backend::available_bytes`.
-        if path == "proglog.space/available" {
-            let available = self.shared.host.available_bytes().map_err(for_guest)?;
+        // By these paths, the guest asks for `Backend::available_bytes` and `Backend::may_have_writer`.
+        let size = match path {
+            "proglog.space/available" => {
+                let available = self.shared.host.available_bytes().map_err(for_guest)?;
+                Some(available.ok_or(Errno::Noent)?)
+            }
+            "proglog.lock/free" => Some((!self.shared.host.may_have_writer()).into()),
+            _ => None,
+        };
+        if let Some(size) = size {
             return Ok(Filestat {
                 device_id: 0,
                 inode: 0,
                 filetype: FileType::RegularFile,
                 nlink: 0,
-                size: available.ok_or(Errno::Noent)?,
+                size,
                 atim: None,
                 mtim: None,
                 ctim: None,

@@ -3,6 +3,7 @@
 //! The module is not trusted: everything it returns is checked before use.
 
 mod calls;
+mod history;
 mod host_sync;
 mod library;
 mod steps;
@@ -199,6 +200,8 @@ pub(super) struct Guest {
     age_clock: Option<AgeClock>,
     /// Identifies this guest. Unfinished work holds a clone, so that a replacement guest cannot continue the work.
     identity: Arc<()>,
+    /// Differs from that of every other recent guest of the process.
+    number: u32,
     has_error_fields: bool,
     /// Whether [`Guest::stop_writing`] has made all records durable.
     has_stopped: bool,
@@ -289,6 +292,7 @@ impl Guest {
             opened_at: Instant::now(),
             age_clock: None,
             identity: Arc::default(),
+            number: history::next_guest_number(),
             has_error_fields: opener.contract == Contract::Library,
             has_stopped: false,
             knows_producers: false,

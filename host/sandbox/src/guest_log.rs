@@ -89,6 +89,9 @@ impl Opener for GuestOpener {
     }
 
     fn open(&self, mode: Mode, options: &Options) -> Result<GuestLog> {
+        if mode == Mode::Read {
+            proglog::embed::wait_for_journal(&self.directory, options)?;
+        }
         let runner = Arc::new(Runner {
             guest: Mutex::default(),
             read_pool: Arc::default(),
@@ -501,7 +504,12 @@ impl Runner {
     fn open_guest(&self, directory: &GuestDir, reclaim: Option<Reclaim>) -> Result<Guest, Fault> {
         let bytes_max = self.opener.limits.memory_bytes_max;
         let memory = MemoryShare::new(&self.total_memory_bytes, bytes_max, reclaim);
-        Guest::open(&self.opener, directory, &self.options, memory)
+        // The read-only guests of a writable log need all that it has published, synced or not.
+        let options = match directory.mode() == self.directory.mode() {
+            true => self.options.clone(),
+            false => self.options.clone().as_stored(),
+        };
+        Guest::open(&self.opener, directory, &options, memory)
     }
 
     fn take_or_start(&self, slot: &mut Option<Box<Guest>>) -> Result<Box<Guest>> {

@@ -35,8 +35,7 @@ impl Removals {
     /// Records that the offsets from `next` on will be reused. Call it before releasing the guest's lock.
     pub(super) fn note_truncation(&self, next: Offset) {
         for watch in lock(&self.watches).iter().filter_map(Weak::upgrade) {
-            let mut lowest = lock(&watch.0);
-            *lowest = Some(lowest.map_or(next, |lowest| lowest.min(next)));
+            watch.note(next);
         }
         self.note();
     }
@@ -57,6 +56,11 @@ impl Removals {
 }
 
 impl TruncationWatch {
+    pub(super) fn note(&self, next: Offset) {
+        let mut lowest = lock(&self.0);
+        *lowest = Some(lowest.map_or(next, |lowest| lowest.min(next)));
+    }
+
     pub(super) fn take(&self) -> Option<Offset> {
         lock(&self.0).take()
     }

@@ -1,56 +1,182 @@
 //! Reads a log in a guest record by record.
 
 use bytes::Bytes;
-use proglog::{Offset, Record};
+use proglog::{
+    Offset, Record,
+    embed::{ReadHistory, ScanTruncation},
+};
 
 use super::{
     WasmLog,
-    cursor::Cursor,
+    cursor::{Cursor, history_of},
     guest::{Fault, Guest},
 };
-use crate::{ErrorKind, Result};
+use crate::{Engine, ErrorKind, Result};
 
 /// How many times in a row a scan retries after a concurrent truncation.
 const TRUNCATIONS_MAX: u32 = 8;
 
 /// An iterator over the records of a [`WasmLog`]. The caller must stop at its end or its first error.
-pub(super) struct WasmScan<'a>(Cursor<&'a WasmLog>);
+pub(super) struct WasmScan<'a> {
+    pub(super) cursor: Cursor<&'a WasmLog>,
+    /// The offset after the highest record that was returned before the cursor's frames, or 0.
+    returned_to: Offset,
+    history: Option<ReadHistory>,
+    truncation: ScanTruncation,
+}
 
 impl<'a> WasmScan<'a> {
+    pub(super) fn of(cursor: Cursor<&'a WasmLog>) -> Self {
+        Self {
+            returned_to: Offset(0),
+            history: history_of(cursor.log()),
+            truncation: ScanTruncation::default(),
+            cursor,
+        }
+    }
+
     /// Fails if the log is closed, or cannot be read at `from`.
     pub(super) fn new(log: &'a WasmLog, from: Offset) -> Result<Self> {
-        let mut cursor = Cursor::new(log, from);
+        let mut scan = Self::of(Cursor::new(log, from));
         log.inner.log()?;
-        cursor.fill(|guest, _, bytes| guest.read_unchecked(from, bytes))?;
-        Ok(Self(cursor))
+        scan.fill(Offset(u64::MAX), |guest, _, bytes| {
+            guest.read_unchecked(from, bytes)
+        })?;
+        Ok(scan)
     }
+
+    /// Like [`Cursor::fill`], but fails if records that the scan has returned were truncated, and new ones have taken
+    /// offsets below the scan's `end`.
+    pub(super) fn fill(
+        &mut self,
+        end: Offset,
+        mut read: impl FnMut(&mut Guest, &mut Offset, usize) -> Result<Bytes, Fault>,
+    ) -> Result<()> {
+        self.note_consumed();
+        let offset = self.cursor.offset();
+        loop {
+            let (history, passed, mut replaced) = (&mut self.history, self.returned_to, None);
+            let filled = self.cursor.fill(|guest, next, bytes| {
+                let read = |guest: &mut Guest| read(guest, next, bytes);
+                read_and_compare(guest, read, history, passed, &mut replaced)
+            });
+            let is_current = self.is_read_current(offset, end, replaced);
+            if matches!(is_current, Ok(true)) {
+                return filled;
+            }
+            self.cursor.seek(offset);
+            is_current?;
+        }
+    }
+
+    /// Reads one record without moving the cursor. Has the errors of [`WasmScan::fill`].
+    pub(super) fn read_alone(&mut self, offset: Offset, end: Offset) -> Result<Record> {
+        self.note_consumed();
+        loop {
+            let (log, passed, mut replaced) = (*self.cursor.log(), self.returned_to, None);
+            let read = match &mut self.history {
+                None => log.read(offset),
+                history => log.call(|guest| {
+                    read_and_compare(guest, |it| it.read(offset), history, passed, &mut replaced)
+                }),
+            };
+            if self.is_read_current(offset, end, replaced)? {
+                return read.inspect(|record| self.note(offset, record.frame()));
+            }
+        }
+    }
+
+    /// Call this after a read of `offset`. Returns `false` if it must be repeated, because the log was truncated.
+    fn is_read_current(
+        &mut self,
+        offset: Offset,
+        end: Offset,
+        replaced: Option<Offset>,
+    ) -> Result<bool> {
+        let next = self
+            .cursor
+            .take_truncation()
+            .into_iter()
+            .chain(replaced)
+            .min();
+        next.inspect(|&next| self.truncation.note(next, self.returned_to));
+        let log_end = || self.cursor.log().call(Guest::end).unwrap_or_default();
+        match self.truncation.reused_below(|| log_end().min(end)) {
+            Some(next) => Err(proglog::Error::Truncated { offset, next }.into()),
+            None => Ok(next.is_none()),
+        }
+    }
+
+    /// Notes the last record that was taken from the cursor.
+    fn note_consumed(&mut self) {
+        if let Some(&checksum) = self.cursor.consumed().last_chunk::<8>() {
+            self.note(Offset(self.cursor.offset().0.saturating_sub(1)), &checksum);
+        }
+    }
+
+    /// Notes a returned record. `bytes` end with its frame.
+    fn note(&mut self, offset: Offset, bytes: &[u8]) {
+        self.returned_to = self.returned_to.max(offset.next());
+        if let Some(history) = &mut self.history {
+            history.note(offset, bytes);
+        }
+    }
+}
+
+/// Runs `read`. For a read-only log, then sets `replaced` to the result of [`ReadHistory::check`].
+fn read_and_compare<T>(
+    guest: &mut Guest,
+    read: impl FnOnce(&mut Guest) -> Result<T, Fault>,
+    history: &mut Option<ReadHistory>,
+    passed: Offset,
+    replaced: &mut Option<Offset>,
+) -> Result<T, Fault> {
+    let Some(history) = history else {
+        return read(guest);
+    };
+    history.begin(guest)?;
+    let found = read(guest);
+    // A scan knows too few checksums to tell where a log that is shorter now was truncated.
+    if !matches!(found, Err(Fault::Broken(_))) && guest.end()? >= passed {
+        *replaced = history.check(guest, passed)?;
+    }
+    found
 }
 
 impl Iterator for WasmScan<'_> {
     type Item = Result<Record>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.0.has_frames()
-            && let record @ Some(_) = self.0.take()
+        if self.cursor.has_frames()
+            && let record @ Some(_) = self.cursor.take()
         {
             return record;
         }
-        match self.0.fill(read_on) {
-            Ok(()) => self.0.take(),
+        let read = |guest: &mut Guest, next: &mut Offset, bytes| read_on(guest, next, bytes, true);
+        match self.fill(Offset(u64::MAX), read) {
+            Ok(()) => self.cursor.take(),
             Err(e) => Some(Err(e)),
         }
     }
 }
 
-/// Returns frames starting at the next record. The result is empty at the end of the log.
-pub(super) fn read_on(guest: &mut Guest, next: &mut Offset, bytes: usize) -> Result<Bytes, Fault> {
-    // The log may have been truncated since the last read. If so, continue at the new lowest offset, or stop if the
-    // scan is past the new end. The number of attempts is limited, because a faulty guest might always report a
-    // truncation.
+/// Returns frames starting at the next record. The result is empty at the end of the log. If records were removed from
+/// the beginning, fails if the caller `has_start`, and otherwise continues at the lowest offset.
+pub(super) fn read_on(
+    guest: &mut Guest,
+    next: &mut Offset,
+    bytes: usize,
+    has_start: bool,
+) -> Result<Bytes, Fault> {
+    // The number of attempts is limited, because a faulty guest might always report a truncation.
     for _ in 0..TRUNCATIONS_MAX {
         match guest.read_unchecked(*next, bytes) {
             Err(e) if e.is(ErrorKind::OffsetOutOfRange) => {
-                *next = guest.lowest_offset()?.max(*next);
+                let lowest = guest.lowest_offset()?;
+                if has_start && *next < lowest {
+                    return Err(e);
+                }
+                *next = lowest.max(*next);
                 if *next >= guest.next_offset()? {
                     return Ok(Bytes::new());
                 }

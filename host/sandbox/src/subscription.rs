@@ -8,13 +8,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use proglog::{Next, Offset};
+use proglog::{Next, Offset, Record, embed::ReadHistory};
 
 use super::{
     WasmLog,
-    cursor::Cursor,
+    cursor::{Cursor, history_of},
     guest::{Fault, Guest},
-    removals::TruncationWatch,
 };
 use crate::{Engine, ErrorKind, Mode, Result, Subscription};
 
@@ -26,12 +25,8 @@ const WAIT_MAX: Duration = Duration::from_millis(100);
 pub(super) struct WasmSubscription<L> {
     pub(super) log: L,
     cursor: Cursor<L>,
-    truncations: Arc<TruncationWatch>,
-    /// How often the log had been reopened when this subscription last checked for truncations.
-    generation: u64,
+    history: Option<ReadHistory>,
     ended: bool,
-    /// The `next` of the [`proglog::Error::Truncated`] that has ended the subscription.
-    truncated_to: Option<Offset>,
     /// When a poll last found a record. The polling interval grows with the time since then.
     found: Instant,
     due: Instant,
@@ -40,19 +35,41 @@ pub(super) struct WasmSubscription<L> {
 impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
     pub(super) fn new(log: L, from: Offset) -> Self {
         let now = Instant::now();
-        Self {
+        let mut subscription = Self {
             cursor: Cursor::new(log.clone(), from),
-            truncations: match log.inner.is_inherited() {
-                true => Arc::default(),
-                false => log.removals().watch(),
-            },
-            generation: log.inner.generation(),
+            history: history_of(&log),
             ended: (log.inner.log()).is_err_and(|e| e.kind() == ErrorKind::Closed),
-            truncated_to: None,
             found: now,
             due: now,
             log,
+        };
+        subscription.note_start();
+        subscription
+    }
+
+    /// Checks that the log has the offsets below the next one, which count as passed, and remembers their records.
+    fn note_start(&mut self) {
+        let (log, from) = (&*self.log, self.cursor.offset());
+        let is_past_end = || log.call(Guest::end).is_ok_and(|end| from > end);
+        if log.mode == Mode::Read && is_past_end() {
+            // If this fails, the end stays, and the subscription reports it.
+            let _wakes = proglog::embed::Postponed::begin();
+            let _ = log.refresh();
         }
+        // The next read reports a failure. With fewer checksums, a truncation is only reported too low.
+        let _ = log.call(|guest| {
+            let end = guest.end()?;
+            if from > end {
+                self.cursor.truncations.note(end);
+            }
+            (self.history.as_mut()).map_or(Ok(()), |it| it.seek(guest, from))
+        });
+    }
+
+    /// Returns when a read-only log is polled next.
+    #[cfg(feature = "stream")]
+    pub(super) fn due(&self) -> Option<Instant> {
+        (self.log.mode == Mode::Read).then_some(self.due)
     }
 
     /// Returns the next record, if the log has it. Any error other than damage ends the subscription.
@@ -61,7 +78,7 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
             return Ok(Next::Ended);
         }
         let found = if self.cursor.has_frames()
-            && let Some(record) = self.cursor.take()
+            && let Some(record) = self.take()
         {
             record.map(Next::Record)
         } else {
@@ -76,30 +93,48 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
         // Ask before the read. If the log had ended by then, the read finds its last records.
         let has_ended = self.log.has_ended();
         loop {
-            let log = &*self.log;
-            let read = (self.cursor).fill(|guest, next, bytes| read_on(log, guest, next, bytes));
+            let (log, history, mut replaced) = (&*self.log, &mut self.history, None);
+            let read = self.cursor.fill(|guest, next, bytes| {
+                let read = read_on(log, guest, next, bytes);
+                if let Some(history) = history
+                    && !matches!(read, Err(Fault::Broken(_)))
+                {
+                    replaced = (history.follow(guest, offset)).inspect_err(|_| *next = offset)?;
+                }
+                read
+            });
             // Check for truncation after the read, so as not to return a new record that reuses a truncated offset.
-            let Some(next) = self.take_truncation() else {
+            let Some(next) = self
+                .cursor
+                .take_truncation()
+                .into_iter()
+                .chain(replaced)
+                .min()
+            else {
+                if let Some(history) = &mut self.history {
+                    history.note_without_record(offset..self.cursor.offset());
+                }
                 break read?;
             };
             self.cursor.seek(offset);
             if next < offset {
-                self.truncated_to = Some(next);
                 return Err(proglog::Error::Truncated { offset, next }.into());
             }
         }
-        match self.cursor.take() {
+        match self.take() {
             Some(record) => record.map(Next::Record),
             None if self.cursor.is_closed() || has_ended? => Ok(Next::Ended),
             None => Ok(Next::NotYet),
         }
     }
 
-    /// Returns the lowest offset from which the log was truncated since the last call.
-    fn take_truncation(&mut self) -> Option<Offset> {
-        let before = std::mem::replace(&mut self.generation, self.log.inner.generation());
-        let shortened = self.log.inner.shortened_since(before);
-        self.truncations.take().into_iter().chain(shortened).min()
+    #[inline]
+    fn take(&mut self) -> Option<Result<Record>> {
+        let found = self.cursor.take();
+        if let (Some(history), Some(Ok(record))) = (&mut self.history, &found) {
+            history.note(record.offset(), record.frame());
+        }
+        found
     }
 
     /// Waits until the log's own writer has appended a record.
@@ -167,12 +202,13 @@ impl<L: Deref<Target = WasmLog> + Clone> Subscription for WasmSubscription<L> {
     }
 
     fn seek(&mut self, to: Offset) {
-        // A pending notice applied to the old offset. But a caller that follows one truncation must learn of the next.
-        if self.truncated_to.take().is_none_or(|next| to > next) && to != self.offset() {
-            self.take_truncation();
+        if to > self.offset() {
+            self.cursor.take_truncation();
+            self.history = history_of(&self.log);
         }
         self.cursor.seek(to);
         self.ended = false;
+        self.note_start();
     }
 }
 

@@ -285,7 +285,7 @@ fn a_reopening_hides_no_truncation_from_a_subscription() -> Outcome {
             let directory = tempdir()?;
             let log = &*open(is_wasm, directory.path(), Options::new())?;
             (0..3).try_for_each(|_| put(log, "old").map(drop))?;
-            let [mut subscription, mut moved] = [3, 3].map(|it| log.subscribe(Offset(it)));
+            let [mut subscription, mut moved] = [3, 2].map(|it| log.subscribe(Offset(it)));
             let cut = || log.truncate_after(Offset(0));
             match number {
                 0 => cut().map(|()| fail_an_append(log))?,
@@ -301,7 +301,7 @@ fn a_reopening_hides_no_truncation_from_a_subscription() -> Outcome {
             if is_cut && !next.is_err_and(|e| e.kind() == ErrorKind::OffsetOutOfRange) {
                 missed.push((is_wasm, number));
             }
-            for (subscription, to) in [(&mut subscription, 1), (&mut moved, 2)] {
+            for (subscription, to) in [(&mut subscription, 1), (&mut moved, 3)] {
                 subscription.seek(Offset(to));
                 let next = subscription.next_timeout(Duration::ZERO)?;
                 assert!(matches!(next, Next::Record(record) if record.offset().0 == to));

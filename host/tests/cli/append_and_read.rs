@@ -512,6 +512,19 @@ fn tail_follows_where_records_were_truncated(engine: &str) {
     );
     log.append(&[], b"in the place of line 5\n");
     assert_eq!(tail.line(), "in the place of line 5\n");
+    // The log regains its length between two polls. The command also prints records that are not synced.
+    tail.signal(Signal::STOP);
+    let written = Options::new().durability(proglog::Durability::Written);
+    let writer = Log::open(&log.dir, written).unwrap();
+    writer.truncate_after(Offset(3)).unwrap();
+    writer.append_batch(["x", "y"]).unwrap();
+    tail.signal(Signal::CONT);
+    assert_eq!(
+        tail.error_line(),
+        "proglog: the log was truncated to offset 4 before record 6 was read; continuing at 4\n"
+    );
+    assert_eq!([tail.line(), tail.line()], ["x\n", "y\n"]);
+    writer.close().unwrap();
     change(Log::reset);
     let said = tail.error_line();
     assert!(said.ends_with("was read; continuing at 0\n"), "{said}");

@@ -140,7 +140,8 @@ pub(crate) fn next_random(state: &mut u64) -> u64 {
 
 /// Returns the messages in the files of a stream of JSON strings.
 pub(crate) fn stored(server: &Path, stream: &str) -> Vec<String> {
-    let log = Log::open_read_only(server.join("streams").join(stream), Options::new()).unwrap();
+    let directory = server.join("streams").join(stream);
+    let log = Log::open_read_only(directory, Options::new().as_stored()).unwrap();
     let values = log
         .scan(..)
         .map(|it| serde_json::from_slice(it.unwrap().value()));

@@ -12,7 +12,7 @@ use std::{
 
 use proglog::{Limitation, Log, NewRecord, Options, format::FORMAT_FILE};
 use proglog_harness::{Running, eventually};
-use proglog_host::{EngineKind, ErrorKind, Home, Mirror, metadata, snapshot_streams};
+use proglog_host::{EngineKind, ErrorKind, Home, Mirror, Mode, metadata, snapshot_streams};
 use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 use serde_json::json;
 
@@ -808,16 +808,56 @@ fn a_stream_that_hangs_stops_no_checkpoint(engine: &str) {
     assert_eq!(site.append(old, r#""fourth""#), 204);
 }
 
+/// Returns the next offset that each way of opening a directory read-only finds, or `None` if it is refused as locked.
+fn next_offsets(directory: &Path) -> Vec<Option<u64>> {
+    let native = |log: proglog::Result<Log>| Ok(log?.next_offset());
+    let files = || proglog::storage::FsBackend::open_read_only(directory);
+    let engine =
+        |kind| proglog_host::open(kind, directory, Mode::Read, Options::new())?.next_offset();
+    let written = Options::new().durability(proglog::Durability::Written);
+    let found = [
+        native(Log::open_read_only(directory, Options::new())),
+        native(files().and_then(|it| Log::open_read_only_on(it, written))),
+        engine(EngineKind::Native),
+        engine(EngineKind::Wasm),
+    ];
+    let unless_locked = |found: proglog_host::Result<proglog::Offset>| {
+        let found = found.inspect_err(|it| assert_eq!(it.kind(), ErrorKind::Locked, "{it}"));
+        found.ok().map(|it| it.0)
+    };
+    found.map(unless_locked).into()
+}
+
 #[test]
-fn a_read_only_log_reports_the_journal() {
+fn a_read_only_log_refuses_a_stream_with_records_in_the_journal_of_a_stopped_server() {
     let Frozen { site, old, .. } = Frozen::killed("native");
+    assert_eq!(next_offsets(&site.file(&old, "")), [None; 4]);
+    assert_eq!(next_offsets(&site.file("quiet", "")), [Some(1); 4]);
     let may_lack_records = |directory: &Path| {
         let log = Log::open_read_only(directory, Options::new()).unwrap();
         log.limitations().contains(&Limitation::Journal)
     };
-    assert!(may_lack_records(&site.file(&old, "")) && !may_lack_records(&site.dir));
+    assert!(may_lack_records(&site.file("quiet", "")) && !may_lack_records(&site.dir));
     assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
+    assert_eq!(next_offsets(&site.file(&old, "")), [Some(3); 4]);
     assert!(!may_lack_records(&site.file(&old, "")));
+}
+
+#[test]
+fn a_read_only_log_and_its_snapshot_wait_for_a_running_server() {
+    let Frozen { site, old, .. } = Frozen::new("native");
+    let directory = site.file(&old, "");
+    let opening = thread::spawn(move || Log::open_read_only(directory, Options::new()));
+    eventually("a request for a checkpoint", || {
+        let parts = fs::read_dir(site.dir.join("streams/.journal")).unwrap();
+        parts.flatten().find(|it| it.path().join("wanted").exists())
+    });
+    site.served().process.signal(Signal::CONT);
+    let log = opening.join().unwrap().unwrap();
+    assert_eq!(log.next_offset().0, 3);
+    make_busy(&site, 0);
+    assert_eq!(site.append(&old, r#""fourth""#), 204);
+    assert_eq!(log.snapshot(tempfile::tempdir().unwrap()).unwrap().end.0, 4);
 }
 
 #[test]

@@ -253,7 +253,7 @@ fn a_full_disk_is_reported_when_it_begins_and_ends(engine: &str) {
 /// Stops the server, and simulates a kill after it recorded, but before it ran, the operation `kind` at `offset`.
 fn stop_with_intent(site: &mut Site, stream: &str, kind: &str, offset: u64) {
     site.end(Signal::TERM);
-    let log = Log::open_read_only(site.file(stream, ""), Options::new()).unwrap();
+    let log = Log::open_read_only(site.file(stream, ""), Options::new().as_stored()).unwrap();
     let hash = Sha256::digest(log.read(Offset(offset)).unwrap().frame());
     let hash = String::from_iter(hash.iter().map(|it| format!("{it:02x}")));
     let file = site.file(stream, "stream.json");

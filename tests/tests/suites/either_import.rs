@@ -11,6 +11,7 @@ mod native {
     use proglog as api;
 
     mod behaviour;
+    mod readers;
     pub(super) mod transcript;
 }
 
@@ -19,6 +20,7 @@ mod sandboxed {
     use proglog_sandbox::sandboxed as api;
 
     mod behaviour;
+    mod readers;
     pub(super) mod transcript;
 }
 

@@ -45,7 +45,8 @@ fn prepared_space_is_no_record_to_a_reader() {
         );
         thread::sleep(Duration::from_millis(5));
     }
-    let reader = Log::open_read_only(directory.path(), options()).unwrap();
+    let written = || options().durability(Durability::Written);
+    let reader = Log::open_read_only(directory.path(), written()).unwrap();
     let mut next = 40;
     for round in 0..40 {
         assert_eq!(reader.next_offset(), Offset(next), "round {round}");
@@ -53,7 +54,7 @@ fn prepared_space_is_no_record_to_a_reader() {
         assert!(reader.recovery_report().is_sound());
         assert!(reader.verify().unwrap().is_sound());
         check_all(&reader, 0..next);
-        let fresh = Log::open_read_only(directory.path(), options()).unwrap();
+        let fresh = Log::open_read_only(directory.path(), written()).unwrap();
         check_all(&fresh, 0..next);
         // The reader sees new records after a refresh, and not before.
         let batch = next..next + 1 + round;
@@ -95,7 +96,8 @@ fn a_reader_learns_how_far_the_log_is_durable() {
     let options = options().segment_bytes_max(2_000);
     let writer = Log::open(directory.path(), options.clone()).unwrap();
     append(&writer, 0..3, Durability::Synced);
-    let reader = Log::open_read_only(directory.path(), options).unwrap();
+    let reader =
+        Log::open_read_only(directory.path(), options.durability(Durability::Written)).unwrap();
     assert_eq!(reader.durable_offset(), Offset(3));
     append(&writer, 3..5, Durability::Written);
     reader.refresh().unwrap();
@@ -361,7 +363,8 @@ fn follow(access: FileAccess) {
             let _ended = End(&ended);
             let backend = FsBackend::open_read_only(directory.path()).unwrap();
             let backend = backend.file_access(access);
-            let reader = Log::open_read_only_on(backend, options).unwrap();
+            let reader =
+                Log::open_read_only_on(backend, options.durability(Durability::Written)).unwrap();
             let mut at = 0;
             let mut refreshes = 0_u64;
             while !ended.load(SeqCst) {

@@ -291,7 +291,9 @@ impl<'a, B: Backend> Reader<'a, B> {
                         self.keep(record);
                     }
                 }
-                Some(Err(Error::OffsetOutOfRange { .. })) | None => return,
+                Some(Err(Error::OffsetOutOfRange { .. } | Error::Truncated { .. })) | None => {
+                    return;
+                }
                 Some(Err(e)) => panic!("scan from {from} after {before:?}: {e}"),
             }
         }
@@ -308,7 +310,7 @@ impl<'a, B: Backend> Reader<'a, B> {
                     before = at;
                     self.check(&record, at, 0);
                 }
-                Err(Error::OffsetOutOfRange { .. }) => return,
+                Err(Error::OffsetOutOfRange { .. } | Error::Truncated { .. }) => return,
                 Err(e) => panic!("scan backward to {from} after {before}: {e}"),
             }
         }

@@ -69,14 +69,15 @@ fn the_active_store_has_the_space_and_closing_gives_back_the_rest() {
         log.reserve(u64::MAX).unwrap();
         assert!(store_bytes(directory) >= SEGMENT_BYTES);
         assert_eq!(files(directory, "store").len(), 1);
-        let reader = Log::open_read_only(directory, options()).unwrap();
+        let written = || options().durability(Durability::Written);
+        let reader = Log::open_read_only(directory, written()).unwrap();
         check_all(&reader, 1);
         for n in 1..350 {
             log.append(&value(n)).unwrap();
             if n % 50 == 0 {
                 check_all(&log, n + 1);
                 reader.refresh().unwrap();
-                let fresh = Log::open_read_only(directory, options()).unwrap();
+                let fresh = Log::open_read_only(directory, written()).unwrap();
                 assert!(fresh.recovery_report().is_sound());
                 assert!(fresh.verify().unwrap().is_sound());
                 if durability != Durability::Buffered {

@@ -120,10 +120,17 @@ fn check(
     offsets: std::ops::Range<u64>,
 ) {
     let what = format!("{range:?}");
-    let scanned: Vec<_> = log
-        .scan(range)
-        .map(|record| record.unwrap().offset().0)
-        .collect();
+    let has_start = range.start_bound() != Bound::Unbounded;
+    let mut scan = log.scan(range);
+    if has_start && offsets.start < HELD.start.min(offsets.end) {
+        let found = scan.next();
+        assert!(
+            matches!(found, Some(Err(Error::OffsetOutOfRange { .. }))),
+            "{what}"
+        );
+        return assert!(scan.next().is_none(), "{what}");
+    }
+    let scanned: Vec<_> = scan.map(|record| record.unwrap().offset().0).collect();
     let expected: Vec<_> = HELD.filter(|offset| offsets.contains(offset)).collect();
     assert_eq!(scanned, expected, "{what}");
 }

@@ -27,6 +27,16 @@ impl<S: Storage> Session<S> {
         self.append_entries(handle, request, promise, expected, true)
     }
 
+    /// Returns how often a read-only log has found its last store replaced.
+    ///
+    /// # Errors
+    ///
+    /// The handle is invalid.
+    pub fn replacements(&self, handle: i32) -> Result<i64, Box<Failure>> {
+        require_support()?;
+        Ok(log(&self.logs, handle)?.replacements().cast_signed())
+    }
+
     /// Calls [`Log::reserve`].
     ///
     /// # Errors

@@ -85,6 +85,7 @@ impl Log<FsBackend> {
             self.sync()?;
         }
         let source = self.shared.directory.backend().directory();
+        crate::log::wait_for_journal(source, self.shared.directory.options())?;
         Unfinished::snapshot(source, directory.as_ref())
     }
 }
@@ -182,7 +183,7 @@ fn copy_files(
     let before: Versions = sealed
         .filter_map(|&base| Some((base, version(source, base).ok()?)))
         .collect();
-    let log = Log::open_read_only_on(files, Options::new())?;
+    let log = Log::open_read_only_on(files, Options::new().as_stored())?;
     let list = log.shared.segments.list_owned();
     let Some(active) = list.active().files().clone() else {
         return Ok(None);

@@ -45,6 +45,11 @@ impl<B: Backend> Chunk<B> {
         &self.bytes
     }
 
+    /// Returns the bytes up to the end of the last frame that was consumed.
+    pub(crate) fn consumed(&self) -> &[u8] {
+        &self.bytes[..self.at]
+    }
+
     /// Consumes the next frame and returns `(chunk bytes, frame range, layout)`. Returns `None` unless the frame is a
     /// valid record at `offset` and is still in the log.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]

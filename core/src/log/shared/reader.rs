@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     Backend, Error, Offset, Record, Result, SegmentSummary, error::BoxedError,
-    segment::SegmentFiles,
+    segment::SegmentFiles, sync::atomic::AtomicU64,
 };
 #[cfg(not(target_family = "wasm"))]
 use crate::{sync::Instant, sync::Mutex};
@@ -30,6 +30,8 @@ pub(crate) struct Reader<B: Backend> {
     /// The time when a subscription last polled for changes by another process. Locked during the poll.
     #[cfg(not(target_family = "wasm"))]
     last_poll: Mutex<Option<Instant>>,
+    /// How often a read-only log has found its last store replaced.
+    replacements: AtomicU64,
     commit: Arc<GroupCommit<B>>,
     writer: Arc<Writer<B>>,
     segments: Arc<Segments<B>>,
@@ -43,6 +45,7 @@ impl<B: Backend> Reader<B> {
         Self {
             #[cfg(not(target_family = "wasm"))]
             last_poll: Mutex::default(),
+            replacements: 0.into(),
             commit: Arc::clone(commit),
             writer: Arc::clone(writer),
             segments: Arc::clone(writer.segments()),

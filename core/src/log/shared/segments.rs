@@ -90,6 +90,12 @@ impl<B: Backend> Segments<B> {
         }
     }
 
+    /// Makes the records of a read-only log below `next` visible. The caller has locked the writer.
+    pub(crate) fn show_to(&self, next: Offset) {
+        let _opened = lock(&self.opened);
+        self.list().show_to(next);
+    }
+
     /// Reads a record without ever rebuilding the index. For callers that hold locks on which a rebuild would deadlock.
     pub(crate) fn read_without_rebuild(
         &self,

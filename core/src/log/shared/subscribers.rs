@@ -127,7 +127,7 @@ impl Subscribers {
     /// become unreadable. The second call is for a subscription that seeks back and rereads old records in between.
     pub(crate) fn notify_truncated(&self, next: Offset) {
         for truncation in lock(&self.truncations).iter().filter_map(Weak::upgrade) {
-            truncation.0.fetch_min(next.0, Release);
+            truncation.note(next);
         }
         self.wake_with_fence();
     }
@@ -144,6 +144,10 @@ impl Subscribers {
 }
 
 impl Truncation {
+    pub(crate) fn note(&self, next: Offset) {
+        self.0.fetch_min(next.0, Release);
+    }
+
     #[inline]
     pub(crate) fn is_pending(&self) -> bool {
         self.0.load(Acquire) != NONE

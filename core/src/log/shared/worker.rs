@@ -1,7 +1,7 @@
 //! A background thread that runs only while it has tasks. `background.rs` has the code that such threads run.
 
 #[cfg(not(target_family = "wasm"))]
-pub(super) mod alarm;
+pub(crate) mod alarm;
 
 use std::panic::{RefUnwindSafe, UnwindSafe};
 

@@ -264,7 +264,10 @@ impl<B: Backend> Writer<B> {
             // A scan would find records that readers must not see: those whose sync failed.
             return Ok(Arc::clone(active.files()));
         } else {
-            let next = active.files().next_offset();
+            let next = match self.status.is_read_only() {
+                true => active.files().published_to(),
+                false => active.files().next_offset(),
+            };
             let (backend, options) = (self.directory.backend(), self.directory.options());
             let base = active.base();
             let opened = Segment::scan_files(backend, base, Place::Last, false, options)?;
@@ -275,6 +278,7 @@ impl<B: Backend> Writer<B> {
             }
             let mut verified = opened.segment;
             verified.pad_index_to(next)?;
+            (verified.files()).hide_from(self.segments.list().hidden_from());
             verified
         };
         let files = Arc::clone(verified.files());

@@ -108,7 +108,7 @@ impl Drop for CopyOwner {
 
 /// Returns whether a log is a stream whose journal exists and does not belong to this process.
 #[cfg(not(target_os = "wasi"))]
-pub(super) fn has_foreign_journal(log: &Path) -> bool {
+pub(crate) fn has_foreign_journal(log: &Path) -> bool {
     // Check twice, because the journal's owner may have removed the journal in the meantime.
     has_journal(log) && !JOURNALS.contains(&log.join("..")) && has_journal(log)
 }

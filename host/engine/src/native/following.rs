@@ -8,7 +8,7 @@ use std::{
 use proglog::{Backend, Log, Next, Offset, Record};
 
 use crate::{
-    ErrorKind, Result, Subscription, lock,
+    Result, Subscription, lock,
     reopening::{Opener, POLL_INTERVAL, Reopening},
 };
 
@@ -21,8 +21,8 @@ pub(super) struct Following<'a, B: Backend, O: Opener> {
     records: Option<proglog::Subscription<B>>,
     /// Whether an error ended the iteration.
     is_ended: bool,
-    /// Whether that error reported that the reopened log is shorter. `records` then waits where that log ended.
-    is_rewound: bool,
+    /// Whether the iterator has returned a record.
+    has_returned: bool,
 }
 
 impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
@@ -34,7 +34,7 @@ impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
             next,
             records: state.log.as_ref().map(|log| log.subscribe(next)),
             is_ended: false,
-            is_rewound: false,
+            has_returned: false,
         }
     }
 
@@ -50,24 +50,20 @@ impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
         let _no_truncation = lock(&self.log.truncating);
         let state = self.log.state();
         let before = std::mem::replace(&mut self.generation, self.log.generation());
-        let records = match (&state.log, &mut self.records) {
-            (Some(log), records) => records.insert(log.subscribe(self.next)),
+        match (&state.log, &mut self.records) {
+            (Some(log), records) => *records = Some(log.resubscribe(self.next)),
             // The previous log lacks the later appends, and may still show removed records.
             (None, records) if before < state.changed_in && state.is_closed() => {
                 *records = None;
                 return Err(proglog::Error::Closed.into());
             }
-            (None, Some(records)) => {
-                records.seek(self.next);
-                records
-            }
+            (None, Some(records)) => records.seek(self.next),
             (None, None) => return Ok(()),
-        };
+        }
         let shortened = state.shortened_since(before);
         match pending.into_iter().chain(shortened).min() {
             Some(next) if next < self.next => {
-                records.seek(next);
-                (self.is_ended, self.is_rewound) = (true, true);
+                self.is_ended = true;
                 let offset = self.next;
                 Err(proglog::Error::Truncated { offset, next }.into())
             }
@@ -104,23 +100,28 @@ impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
     }
 }
 
-/// Yields the existing records, and stops after the first error. Skips records that are truncated during the scan.
+/// Yields the existing records, and stops after the first error. Handles truncations like [`Log::scan`].
 impl<B: Backend, O: Opener<Log = Log<B>>> Iterator for Following<'_, B, O> {
     type Item = Result<Record>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let error = match self.find(Duration::ZERO) {
-                Ok(Some(Next::Record(record))) => return Some(Ok(record)),
+                Ok(Some(Next::Record(record))) => {
+                    self.has_returned = true;
+                    return Some(Ok(record));
+                }
                 Ok(None) if self.generation != self.log.generation() => continue,
                 Ok(_) => return None,
                 Err(error) => error,
             };
             self.is_ended = true;
-            match self.log.log().map(|log| log.lowest_offset()) {
-                Ok(lowest) if error.kind() == ErrorKind::OffsetOutOfRange => {
-                    self.seek(self.next.max(lowest));
+            let end = self.log.log().map(|log| log.next_offset());
+            match (error.truncated_to(), end) {
+                (Some(next), Ok(end)) if next >= end || !self.has_returned && self.next > end => {
+                    return None;
                 }
+                (Some(_), Ok(_)) if !self.has_returned => self.seek(self.next),
                 _ => return Some(Err(error)),
             }
         }
@@ -145,17 +146,13 @@ impl<B: Backend, O: Opener<Log = Log<B>>> Subscription for Following<'_, B, O> {
     }
 
     fn seek(&mut self, to: Offset) {
-        if !self.is_ended && to != self.next && self.generation != self.log.generation() {
+        if !self.is_ended && to > self.next && self.generation != self.log.generation() {
             // Earlier truncations applied to the old offset.
             let _ = self.resubscribe();
         }
         self.next = to;
         self.is_ended = false;
-        let is_rewound = std::mem::take(&mut self.is_rewound);
-        // Seeking would discard the notice of a truncation that has followed the reported one.
-        if let Some(records) = &mut self.records
-            && !(is_rewound && records.offset() == to)
-        {
+        if let Some(records) = &mut self.records {
             records.seek(to);
         }
     }
@@ -170,7 +167,7 @@ pub(super) fn truncate<B: Backend, O: Opener<Log = Log<B>>>(
 ) -> Result<()> {
     reopening.truncate(from, |log| {
         let _truncating = lock(&reopening.truncating);
-        let mut notices = log.subscribe(Offset(u64::MAX));
+        let mut notices = log.resubscribe(Offset(u64::MAX));
         let truncated = call(log);
         if let Err(proglog::Error::Truncated { next, .. }) = notices.try_next() {
             reopening.note_truncation(next);

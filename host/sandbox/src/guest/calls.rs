@@ -310,6 +310,7 @@ exports! {
     begin_sync: i32 => i64,
     end_sync: (i32, i32) => i32,
     refresh: i32 => i32,
+    replacements: i32 => i64,
     close: i32 => i32,
     lowest_offset: i32 => i64,
     next_offset: i32 => i64,

@@ -137,6 +137,7 @@ impl Log {
         if !self.is_read_only() {
             self.sync()?;
         }
+        proglog::embed::wait_for_journal(self.shared().directory(), &proglog::Options::new())?;
         Unfinished::snapshot(self.shared().directory(), directory.as_ref())
     }
 }

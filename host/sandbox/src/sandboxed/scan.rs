@@ -10,10 +10,10 @@ use proglog::{Damaged, Error, Offset, Record, Result};
 
 use super::Log;
 use crate::{
-    ErrorKind, WasmLog,
+    ErrorKind,
     cursor::{Cursor, Lent},
     guest::{Fault, Guest},
-    scan::read_on,
+    scan::{WasmScan, read_on},
     subscription::after_damage,
 };
 
@@ -22,19 +22,20 @@ impl Log {
     /// Iterates over the records in a range of offsets, like [`proglog::Log::scan`].
     pub fn scan(&self, range: impl RangeBounds<Offset>) -> Scan<'_> {
         let from = match range.start_bound() {
-            Bound::Included(&from) => from,
-            Bound::Excluded(&before) => before.next(),
-            Bound::Unbounded => Offset(0),
+            Bound::Included(&from) => Some(from),
+            Bound::Excluded(&before) => Some(before.next()),
+            Bound::Unbounded => None,
         };
         let end = match range.end_bound() {
             Bound::Included(&last) => last.next(),
             Bound::Excluded(&end) => end,
             Bound::Unbounded => Offset(u64::MAX),
         };
-        let from = from.max(self.lowest_offset());
+        let next = from.unwrap_or_else(|| self.lowest_offset());
         Scan {
             log: self,
-            cursor: Cursor::new(&*self.shared().wasm, from).starting_small(),
+            inner: WasmScan::of(Cursor::new(&*self.shared().wasm, next).starting_small()),
+            has_start: from.is_some(),
             end,
         }
     }
@@ -52,7 +53,9 @@ impl Log {
 /// An iterator over the records of a [`Log`], forwards and backwards, like [`proglog::Scan`].
 pub struct Scan<'a> {
     log: &'a Log,
-    cursor: Cursor<&'a WasmLog>,
+    inner: WasmScan<'a>,
+    /// Whether the caller has chosen the first offset, and so must learn of records that were removed after it.
+    has_start: bool,
     /// The exclusive end of the scan. An error that ends the scan sets it to 0.
     end: Offset,
 }
@@ -60,7 +63,7 @@ pub struct Scan<'a> {
 impl fmt::Debug for Scan<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Scan")
-            .field("next", &self.cursor.offset())
+            .field("next", &self.inner.cursor.offset())
             .field("end", &self.end)
             .finish_non_exhaustive()
     }
@@ -79,16 +82,23 @@ impl DoubleEndedIterator for Scan<'_> {
     /// Returns the next record from the back. The first call freezes the end of the scan, so records appended later are
     /// excluded.
     fn next_back(&mut self) -> Option<Self::Item> {
-        let from = self.cursor.offset();
+        let from = self.inner.cursor.offset();
         self.end = self.end.min(self.log.next_offset());
         while from < self.end {
             let last = Offset(self.end.0 - 1);
-            let read = self.log.read(last);
+            let read = self.inner.read_alone(last, self.end);
+            let read = read.map_err(|e| self.log.shared().error(e));
             self.end = match &read {
                 Ok(_) => last,
                 Err(Error::Gap { first, .. }) => *first,
                 // The log was truncated in the meantime, at either end.
-                Err(Error::OffsetOutOfRange { lowest, .. }) if last < *lowest => from,
+                Err(Error::OffsetOutOfRange { lowest, .. }) if last < *lowest => {
+                    if self.has_start {
+                        self.end = Offset(0);
+                        return Some(read);
+                    }
+                    from
+                }
                 Err(Error::OffsetOutOfRange { next, .. }) => *next,
                 // Skip back over the whole run of missing records, so that it yields only one error.
                 Err(Error::Corrupt {
@@ -131,15 +141,17 @@ impl Scan<'_> {
 
     #[inline(always)]
     fn lend(&mut self) -> Option<Result<Lent<'_>>> {
-        if self.cursor.offset() >= self.end {
+        if self.inner.cursor.offset() >= self.end {
             return None;
         }
-        let filled = match self.cursor.has_frames() {
+        let filled = match self.inner.cursor.has_frames() {
             true => Ok(()),
-            false => self.cursor.fill(read_past_damage),
+            false => self.inner.fill(self.end, |guest, next, bytes| {
+                read_past_damage(guest, next, bytes, self.has_start)
+            }),
         };
         let error = match filled {
-            Ok(()) => match self.cursor.lend()? {
+            Ok(()) => match self.inner.cursor.lend()? {
                 // After a gap, the next record may lie beyond the end.
                 Ok(found) => return (found.0.offset() < self.end).then_some(Ok(found)),
                 Err(e) => e,
@@ -157,8 +169,13 @@ impl Scan<'_> {
 }
 
 /// Like [`read_on`], but also advances `next` past the damage that it reports.
-fn read_past_damage(guest: &mut Guest, next: &mut Offset, bytes: usize) -> Result<Bytes, Fault> {
-    let read = read_on(guest, next, bytes);
+fn read_past_damage(
+    guest: &mut Guest,
+    next: &mut Offset,
+    bytes: usize,
+    has_start: bool,
+) -> Result<Bytes, Fault> {
+    let read = read_on(guest, next, bytes, has_start);
     if read.as_ref().is_err_and(|e| e.is(ErrorKind::Corrupt)) {
         *next = after_damage(guest, *next)?;
     }

@@ -91,10 +91,14 @@ mod stream {
         fmt,
         pin::Pin,
         task::{Context, Poll},
+        time::{Duration, Instant},
     };
 
     use futures_core::Stream;
-    use proglog::{Next, Record, Result, embed::Waiting};
+    use proglog::{
+        Next, Record, Result,
+        embed::{Postponed, TimedWake, Waiting},
+    };
 
     use super::{Subscription, item_of};
 
@@ -103,6 +107,8 @@ mod stream {
     pub struct SubscriptionStream {
         subscription: Subscription,
         registration: Option<Waiting>,
+        /// Wakes the stream of a read-only log for its next poll.
+        timer: Option<TimedWake>,
     }
 
     impl fmt::Debug for SubscriptionStream {
@@ -120,6 +126,7 @@ mod stream {
             SubscriptionStream {
                 subscription: self,
                 registration: None,
+                timer: None,
             }
         }
     }
@@ -144,14 +151,24 @@ mod stream {
             mut self: Pin<&mut Self>,
             context: &mut Context<'_>,
         ) -> Poll<Option<Self::Item>> {
-            self.registration = None;
-            let mut found = self.subscription.try_next();
+            (self.registration, self.timer) = (None, None);
+            let mut found = match self.subscription.0.due() {
+                Some(_) => {
+                    let _wakes = Postponed::begin();
+                    self.subscription.next_timeout(Duration::ZERO)
+                }
+                None => self.subscription.try_next(),
+            };
             if matches!(found, Ok(Next::NotYet)) {
                 let changes = &self.subscription.0.log.inner.opener().changes;
                 let registration = Waiting::begin(&changes.streams, context.waker().clone());
                 // Check again, because a record may have come before the registration.
                 found = self.subscription.try_next();
                 if matches!(found, Ok(Next::NotYet)) {
+                    if let Some(due) = self.subscription.0.due() {
+                        let wait = due.saturating_duration_since(Instant::now());
+                        self.timer = Some(TimedWake::after(wait, context.waker())?);
+                    }
                     self.registration = Some(registration);
                     return Poll::Pending;
                 }

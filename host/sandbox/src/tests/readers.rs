@@ -32,6 +32,7 @@ fn assert_yields(subscription: &mut dyn Subscription, expected: &[&str]) {
 
 #[test]
 fn removed_records_are_not_delivered_from_the_read_ahead() {
+    const FAILED: u64 = u64::MAX;
     type Removal = fn(&dyn Engine) -> Result<()>;
     let removals: [(Removal, &[u64], &[&str]); 5] = [
         (
@@ -51,10 +52,10 @@ fn removed_records_are_not_delivered_from_the_read_ahead() {
         ),
         (
             |log| log.truncate_before(Offset(3)),
-            &[3, 4],
+            &[FAILED],
             &["OffsetOutOfRange", "Ended"],
         ),
-        (|log| log.reset(), &[], &["OffsetOutOfRange", "Ended"]),
+        (|log| log.reset(), &[FAILED], &["OffsetOutOfRange", "Ended"]),
     ];
     for (remove, scanned, delivered) in removals {
         on_both(Options::new().index_bytes_max(3 * 12), |log| {
@@ -68,7 +69,7 @@ fn removed_records_are_not_delivered_from_the_read_ahead() {
             put(log, &["new"]);
             assert_yields(&mut *subscription, delivered);
             assert_eq!(
-                Vec::from_iter(scan.map(|it| it.unwrap().offset().0)),
+                Vec::from_iter(scan.map(|it| it.map_or(FAILED, |it| it.offset().0))),
                 scanned
             );
         });
@@ -76,13 +77,15 @@ fn removed_records_are_not_delivered_from_the_read_ahead() {
 }
 
 #[test]
-fn a_scan_checks_its_start_only_when_it_is_created() {
+fn a_scan_fails_if_a_removal_overtakes_it() {
     on_both(Options::new(), |log| {
         put(log, &["a"]);
         let mut scan = log.scan(Offset(0));
         log.truncate_before(Offset(1)).unwrap();
         put(log, &["b"]);
-        assert_eq!(scan.next().unwrap().unwrap().value(), b"b");
+        let error = scan.next().unwrap().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::OffsetOutOfRange);
+        assert!(scan.next().is_none());
     });
 }
 
@@ -97,6 +100,17 @@ fn a_subscription_reports_a_truncation_although_the_log_has_grown_again() {
         assert_yields(&mut *subscription, &["OffsetOutOfRange", "Ended"]);
         subscription.seek(Offset(0));
         assert_yields(&mut *subscription, &["old", "new"]);
+    });
+}
+
+#[test]
+fn a_subscription_past_the_end_says_where_to_continue() {
+    on_both(Options::new(), |log| {
+        put(log, &["a"]);
+        let mut subscription = log.subscribe(Offset(3));
+        put(log, &["new"; 3]);
+        let error = subscription.next_timeout(Duration::ZERO).unwrap_err();
+        assert_eq!(error.truncated_to(), Some(Offset(1)));
     });
 }
 
@@ -119,10 +133,11 @@ fn a_subscription_reports_a_second_truncation_that_precedes_its_seek() {
 #[test]
 fn a_subscription_ignores_a_truncation_that_removes_nothing() {
     on_both(Options::new().initial_offset(5), |log| {
-        let mut subscription = log.subscribe(Offset(7));
-        log.truncate_after(put(log, &["a"])).unwrap();
+        let last = put(log, &["a"]);
+        let mut subscription = log.subscribe(last.next());
+        log.truncate_after(last).unwrap();
         log.truncate_after(Offset(0)).unwrap_err();
-        put(log, &["b", "c"]);
+        put(log, &["c"]);
         assert_yields(&mut *subscription, &["c"]);
     });
 }

@@ -114,6 +114,7 @@
   (func (export "append_frames") (param i32 i32 i32) (result i32) (i32.const 0))
   (func (export "first_since") (param i32 i64) (result i64) (i64.const 0))
   (func (export "roll") (param i32) (result i32) (i32.const 0))
+  (func (export "replacements") (param i32) (result i64) (i64.const 0))
   (func (export "last_error_fields") (result i64) (i64.const -1))
   (func (export "append_awaited") (param i32 i32 i32 i32 i64) (result i64) (i64.const -1))
   (func (export "reserve") (param i32 i64) (result i32) (i32.const -1))

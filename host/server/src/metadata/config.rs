@@ -201,7 +201,10 @@ impl Config {
 
     /// Like [`Config::read`], but reports the file as damaged if it is missing even though the log has records.
     pub(crate) fn of_log(home: &Home) -> Result<Option<Self>> {
-        let next = || home.open(Mode::Read, Options::new())?.next_offset();
+        let next = || {
+            home.open(Mode::Read, Options::new().as_stored())?
+                .next_offset()
+        };
         match Self::read(home)? {
             None if home.backend.path().is_some() && next().is_ok_and(|it| it > Offset(0)) => {
                 Err(home.damaged(CONFIG_FILE, &"it is missing"))

@@ -75,7 +75,7 @@ impl SimulatedDisk {
     fn open_core(&self, path: &Path, mode: Mode, options: Options) -> Result<Log<LogDirectory>> {
         if mode == Mode::Read {
             let directory = self.directory(path).map_err(failed)?;
-            return Ok(Log::open_read_only_on(directory, options)?);
+            return Ok(Log::open_read_only_on(directory, options.as_stored())?);
         }
         let number = self.volume().find(path).map_err(failed)?;
         if self.volume().directories[number].writer.strong_count() > 0 {
@@ -143,7 +143,7 @@ impl Disk for SimulatedDisk {
     fn copy_log(&self, from: &Path, to: &Path, _: &SharedStores) -> proglog::Result<Offset> {
         (self.copy_segments(from, to, Self::write_unsynced)).map_err(copy_failed)?;
         let directory = self.directory(to).map_err(copy_failed)?;
-        Ok(Log::open_read_only_on(directory, Options::new())?.next_offset())
+        Ok(Log::open_read_only_on(directory, Options::new().as_stored())?.next_offset())
     }
 
     fn complete_copy(&self, _: &Path, to: &Path, syncs: bool) -> proglog::Result<()> {

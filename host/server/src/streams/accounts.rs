@@ -343,7 +343,7 @@ impl Drop for Usage {
 pub(super) fn stored_bytes(server: &Home, home: &Home) -> Result<u64> {
     let log = match (&server.disk, home.backend.path()) {
         (Some(disk), Some(path)) => disk.inspect_log(path)?,
-        _ => home.open(Mode::Read, Options::new())?,
+        _ => home.open(Mode::Read, Options::new().as_stored())?,
     };
     let summary = summary::describe(home).ok().flatten();
     Ok(store_bytes(&*log)? + summary.map_or(0, |it| it.bytes))

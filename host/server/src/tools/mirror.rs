@@ -579,7 +579,7 @@ impl Pair {
                 copy => copy.is_some(),
             },
             (None, Some(directory)) if !directory.exists() => false,
-            (None, directory) => match pair.to.open(Mode::Read, Options::new()) {
+            (None, directory) => match pair.to.open(Mode::Read, Options::new().as_stored()) {
                 Err(error) if error.kind() == ErrorKind::NotFound => false,
                 Err(error) if error.kind() == ErrorKind::InvalidArgument && directory.is_some() => {
                     false

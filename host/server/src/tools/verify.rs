@@ -349,7 +349,10 @@ fn salvage(directory: &Path, damaged: &[u8]) -> Result<Config> {
 }
 
 fn has_only_json(directory: &Path) -> Result<bool> {
-    let (log, mut is_json) = (home_at(directory).open(Mode::Read, Options::new())?, None);
+    let (log, mut is_json) = (
+        home_at(directory).open(Mode::Read, Options::new().as_stored())?,
+        None,
+    );
     sound_records(&*log, Offset(0)..Offset(u64::MAX), |record| {
         if !record.value().is_empty() && is_json != Some(false) {
             is_json = Some(serde_json::from_slice::<IgnoredAny>(record.value()).is_ok());

@@ -10,7 +10,6 @@ use proglog_host::Engine;
 use crate::cli::{
     failure::Failure,
     output::{findings::verify_advice, json_line, note, write_json},
-    read_ahead::ReadAhead,
     skip_damaged::SkipDamaged,
     text::{preview, time, visible},
 };
@@ -78,40 +77,52 @@ impl RecordWriter {
         next: &mut Offset,
         records_max: u64,
     ) -> Result<(), Failure> {
-        let copied = match self.format.skip_damaged {
-            true => self.copy_skipping_damage(log, next, records_max),
-            false => self.copy_records(log, log.scan(*next), next, records_max),
+        let mut left = records_max;
+        let copied = loop {
+            let copied = match self.format.skip_damaged {
+                true => self.copy_skipping_damage(log, next, &mut left),
+                false => self.copy_records(log.scan(*next), next, &mut left),
+            };
+            // Continue after a removal that has overtaken the scan. A start that is out of range stays an error.
+            if copied
+                .as_ref()
+                .is_err_and(|it| it.kind == "offset_out_of_range")
+                && left < records_max
+                && let Ok(lowest) = log.lowest_offset()
+                && lowest > *next
+            {
+                note_removed(std::mem::replace(next, lowest), lowest);
+                continue;
+            }
+            break copied;
         };
         self.out.flush()?;
+        // A scan just ends at a truncation, unless new records have taken the offsets.
+        if copied.is_ok()
+            && (1..records_max).contains(&left)
+            && let Ok(end) = log.next_offset()
+            && end < *next
+        {
+            note(&format!(
+                "the log was truncated to offset {end} before record {next} was read"
+            ));
+        }
         copied
     }
 
     fn copy_records(
         &mut self,
-        log: &dyn Engine,
         mut records: impl Iterator<Item = proglog_host::Result<Record>>,
         next: &mut Offset,
-        mut records_left: u64,
+        records_left: &mut u64,
     ) -> Result<(), Failure> {
-        let mut gaps = ReadAhead::default();
-        while records_left > 0
+        while *records_left > 0
             && let Some(record) = records.next()
         {
             let record = record?;
-            // Report records that a concurrent truncation removed, but not ordinary gaps.
-            if record.offset() > *next && gaps.is_removed(log, *next)? {
-                note_removed(*next, record.offset());
-            }
             self.write(&record)?;
             *next = record.offset().next();
-            records_left -= 1;
-        }
-        // A scan also ends if all its remaining records were removed.
-        if records_left > 0
-            && let Ok(lowest) = log.lowest_offset()
-            && lowest > *next
-        {
-            note_removed(std::mem::replace(next, lowest), lowest);
+            *records_left -= 1;
         }
         Ok(())
     }
@@ -120,10 +131,11 @@ impl RecordWriter {
         &mut self,
         log: &dyn Engine,
         next: &mut Offset,
-        records_max: u64,
+        records_left: &mut u64,
     ) -> Result<(), Failure> {
-        let mut records = SkipDamaged::new(log, *next..log.next_offset()?);
-        let copied = self.copy_records(log, &mut records, next, records_max);
+        let end = log.next_offset()?;
+        let mut records = SkipDamaged::new(log, *next..end);
+        let copied = self.copy_records(&mut records, next, records_left);
         for damaged in &records.damaged {
             note(&format!("left out {damaged}, damaged"));
             *next = damaged.last.next().max(*next);

@@ -329,7 +329,7 @@ impl Target for Storage {
 
     fn open_without_waiting(&self) -> Result<Box<dyn Engine>> {
         self.directory().map(require_directory).transpose()?;
-        let opened = self.home()?.open(Mode::Read, Options::new());
+        let opened = self.home()?.open(Mode::Read, Options::new().as_stored());
         opened.map_err(|error| match error.kind() {
             // The options are valid, so this error means that the directory has no log.
             ErrorKind::InvalidArgument => missing_log(&self.path),

@@ -209,6 +209,12 @@ struct Exporter<'a> {
     verified: Option<Report>,
 }
 
+fn replaced() -> Failure {
+    Failure::out_of_range(
+        "the log was truncated and has grown again during the export; export it again",
+    )
+}
+
 impl Exporter<'_> {
     fn export(&mut self, end: Offset) -> Result<(), Failure> {
         while self.next < end {
@@ -237,6 +243,7 @@ impl Exporter<'_> {
                     Some(Err(error)) if error.kind() != ErrorKind::OffsetOutOfRange => {
                         return Err(error.into());
                     }
+                    Some(Err(error)) if error.truncated_to().is_some() => return Err(replaced()),
                     // The offset exists again after a cut, so the records already exported may be outdated.
                     Some(Err(error)) if self.log.read(self.next).is_ok() => {
                         return Err(error.into());
@@ -253,16 +260,14 @@ impl Exporter<'_> {
         Ok(())
     }
 
-    /// Fails if `record` has taken the last record's offset. A scan of a directory continues after a truncation if
-    /// the log has grown again, so the export would mix removed records with new ones.
+    /// Fails if `record` has taken the last record's offset. A scan continues after a truncation ahead of it if the
+    /// log has grown again, so the export would have records that were appended after it began.
     fn check_not_replaced(&self, record: &Record) -> Result<(), Failure> {
         if let Some(last) = &self.original_last
             && last.offset() == record.offset()
             && CopiedRecord::from(last).difference(record).is_some()
         {
-            return Err(Failure::out_of_range(
-                "the log was truncated and has grown again during the export; export it again",
-            ));
+            return Err(replaced());
         }
         Ok(())
     }

@@ -38,10 +38,9 @@ const RECORDS_UNCHECKED_MAX: u32 = 4096;
 ///
 /// The command stops before a damaged record, with exit code 1.
 ///
-/// With --follow, the command continues when another process truncates or resets the log. If unread records were
-/// removed, the command reports this on standard error and continues at the log's new end, or at the log's lowest
-/// offset if that is higher. The command notices a truncation within a tenth of a second. Records that reuse the
-/// truncated offsets within that time are not printed. With a stream's URL, the command warns of them.
+/// With --follow, the command continues when another process removes records, and reports that on standard error. If the
+/// log was truncated, reset or restored, it continues at the first offset whose record may have been replaced. With a
+/// stream's URL, it may instead tell you to read the earlier records again.
 ///
 /// In the directory of a stream, --follow prints records when the server has written them there: up to 20 seconds after
 /// their append while many streams are busy. With the stream's URL, it prints them at once.
@@ -111,7 +110,7 @@ impl Tail {
         }
         let mut writer = RecordWriter::new(self.output);
         let mut next = from;
-        if self.follow && target.capabilities().has_server {
+        if self.follow {
             // Let the subscription catch up too, because it only notices a cut of records that it has read itself.
             // It handles every failure except a wrong start, which it would mistake for a truncation.
             if let Err(error) = log.read_batch(from, 1)
@@ -124,14 +123,10 @@ impl Tail {
             copied.map_err(|failure| with_advice(failure, target.path()))?;
         }
         // Spare a script that gets records the note and its request.
-        if io::stderr().is_terminal() || next == Offset(0) {
+        if io::stderr().is_terminal() || next == Offset(0) && log.next_offset()? == next {
             target.note_streams();
         }
         if self.follow {
-            // The scan may have ended at a truncation, which a new subscription would not report.
-            if target.capabilities().has_files && next > log.next_offset()? {
-                next = resume_offset(&*log, next)?;
-            }
             self.follow(target, &*log, next, &mut writer, directory)?;
         }
         log.close()?;
@@ -193,7 +188,8 @@ impl Tail {
                     if e.kind() != ErrorKind::OffsetOutOfRange {
                         return Err(with_advice(e.into(), target.path()));
                     }
-                    let next = resume_offset(log, subscription.offset());
+                    let cut = e.truncated_to().filter(|_| target.capabilities().has_files);
+                    let next = resume_offset(log, subscription.offset(), cut);
                     check_directory()?;
                     let next = next?;
                     if next == subscription.offset() && target.capabilities().has_server {
@@ -234,8 +230,9 @@ fn first_of_last(log: &dyn Engine, count: u64, skip_damaged: bool) -> Result<Off
     )?)
 }
 
-/// Returns the offset to resume from when `next` is out of range because either end of the log was truncated.
-fn resume_offset(log: &dyn Engine, next: Offset) -> Result<Offset, Failure> {
+/// Returns the offset to resume from when `next` is out of range because either end of the log was truncated. `cut` is
+/// the first offset that may have been replaced, if the subscription has reported one.
+fn resume_offset(log: &dyn Engine, next: Offset, cut: Option<Offset>) -> Result<Offset, Failure> {
     let mut end = log.next_offset()?;
     if next > end {
         // A truncation may still be running: it removes one segment at a time. Wait, then check again.
@@ -243,7 +240,7 @@ fn resume_offset(log: &dyn Engine, next: Offset) -> Result<Offset, Failure> {
         log.refresh()?;
         end = end.min(log.next_offset()?);
     }
-    let lowest = log.lowest_offset()?;
+    let (end, lowest) = (cut.map_or(end, |cut| cut.min(end)), log.lowest_offset()?);
     if next > end {
         note(&format!(
             "the log was truncated to offset {end} before record {next} was read; continuing at {end}"

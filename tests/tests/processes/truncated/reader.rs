@@ -89,7 +89,9 @@ enum Opened {
 
 impl Opened {
     fn open(kind: Kind, directory: &Path) -> Self {
-        let options = Options::new().clock(Clock::NONE);
+        let options = Options::new()
+            .clock(Clock::NONE)
+            .durability(proglog::Durability::Written);
         let native = |access| {
             let backend = FsBackend::open_read_only(directory).unwrap();
             let log = Log::open_read_only_on(backend.file_access(access), options.clone());
@@ -297,16 +299,12 @@ impl Reader<'_> {
     fn check_in_order(&mut self, from: u64, found: Vec<Result<Record, Error>>) {
         let (mut at, mut generation_before) = (from, 0);
         for record in found {
-            let record = record.unwrap_or_else(|e| panic!("scan from {from}, at {at}: {e}"));
+            let record = match record {
+                Ok(record) => record,
+                Err(e) => return self.check_interrupted(&e),
+            };
             let offset = record.offset().0;
-            if offset != at {
-                assert!(offset > at, "{offset} after {at}");
-                let now = self.journal.read();
-                assert!(
-                    now.may_have_removed(&self.before, offset - 1),
-                    "the scan skipped {at} to {offset}, which were not removed"
-                );
-            }
+            assert_eq!(offset, at, "the scan from {from} skipped records");
             let (generation, _) = self.check(&record, offset);
             assert!(
                 generation >= generation_before,
@@ -315,6 +313,17 @@ impl Reader<'_> {
             (at, generation_before) = (offset + 1, generation);
             self.keep(&record);
         }
+    }
+
+    /// Checks that a removal explains the error that has ended a scan.
+    fn check_interrupted(&mut self, error: &Error) {
+        let now = self.journal.read();
+        let is_explained = match error {
+            Error::OffsetOutOfRange { offset, .. } => now.may_have_removed(&self.before, offset.0),
+            Error::Truncated { .. } => now.has_removed_since(&self.before),
+            _ => false,
+        };
+        assert!(is_explained, "a scan failed: {error}");
     }
 
     fn scan_backward(&mut self, from: u64, rng: &mut Rng) {
@@ -332,11 +341,7 @@ impl Reader<'_> {
                     before = at;
                     self.check(&record, at);
                 }
-                Err(Error::OffsetOutOfRange { offset, .. }) => {
-                    let now = self.journal.read();
-                    assert!(now.may_have_removed(&self.before, offset.0), "{offset}");
-                }
-                Err(e) => panic!("scan backward to {from} after {before}: {e}"),
+                Err(e) => self.check_interrupted(&e),
             }
         }
     }
@@ -351,7 +356,10 @@ impl Reader<'_> {
         let scan = scan.unwrap_or_else(|e| panic!("scan from {timestamp_ms} ms: {e}"));
         let found: Vec<_> = scan.take(20).collect();
         for record in found {
-            let record = record.unwrap_or_else(|e| panic!("scan from {timestamp_ms} ms: {e}"));
+            let record = match record {
+                Ok(record) => record,
+                Err(e) => return self.check_interrupted(&e),
+            };
             let at = record.offset().0;
             self.check(&record, at);
             // If records were removed during the search, the scan may begin with a record that is too old.

@@ -11,6 +11,8 @@ pub(super) struct Cursors<'a> {
     pub(super) log: &'a dyn Engine,
     /// The scan, and the offset at which it continues.
     scan: Option<(Records<'a>, u64)>,
+    /// Whether records that the scan has returned may have been truncated.
+    is_scan_cut: bool,
     subscription: Box<dyn Subscription + Send + 'a>,
     truncation: Truncation,
 }
@@ -29,12 +31,14 @@ impl<'a> Cursors<'a> {
         Self {
             log,
             scan: None,
+            is_scan_cut: false,
             subscription: log.subscribe(log.lowest_offset().unwrap()),
             truncation: Truncation::None,
         }
     }
 
     pub(super) fn truncated_to(&mut self, next: u64, truncation: Truncation) {
+        self.is_scan_cut |= self.scan.as_ref().is_some_and(|it| next < it.1);
         if next < self.subscription.offset().0 {
             self.truncation = self.truncation.max(truncation);
         }
@@ -42,9 +46,15 @@ impl<'a> Cursors<'a> {
 
     /// Takes one record from the scan. If the last scan has ended, a new one begins at `from`.
     pub(super) fn step_scan(&mut self, contents: &Contents, from: u64) -> Option<Record> {
+        self.is_scan_cut &= self.scan.is_some();
         let begin = || (self.log.scan(Offset(from)), from);
         let (mut scan, at) = self.scan.take().unwrap_or_else(begin);
-        let found = scan.next().transpose().expect("a scan continues");
+        let may_fail = self.is_scan_cut || at < contents.lowest;
+        let found = match scan.next().transpose() {
+            Err(error) if may_fail && error.kind() == ErrorKind::OffsetOutOfRange => return None,
+            found => found.expect("a scan continues"),
+        };
+        assert!(at >= contents.lowest, "a scan at {at} skipped records");
         assert_is_next("a scan", found.as_ref(), at, contents);
         self.scan = found.as_ref().map(|record| (scan, record.offset().0 + 1));
         found

@@ -76,8 +76,12 @@ impl Workload<'_> {
         self.choose_options();
         let mut log = self.open().expect("a new log opens");
         // A simulated disk supports no read-only log beside a writer.
+        let written = self
+            .options
+            .clone()
+            .durability(proglog::Durability::Written);
         let read_only = (!matches!(self.faults, Faults::Disk(_)))
-            .then(|| self.subject.open(Mode::Read, self.options.clone()).unwrap());
+            .then(|| self.subject.open(Mode::Read, written).unwrap());
         let mut reader = read_only.as_deref().map(Cursors::new);
         for _ in 0..4 {
             let mut writer = Cursors::new(&*log);

@@ -99,7 +99,7 @@ fn an_append_beside_a_close_is_stored_if_and_only_if_it_succeeds() -> Result<()>
         };
         let threads = [log.clone(), log.clone(), log.clone()]
             .map(|log| thread::spawn(move || append_until_closed(log)));
-        log.subscribe(Offset(5)).next().unwrap()?;
+        log.subscribe(Offset(0)).nth(5).unwrap()?;
         log.close()?;
         let appended: u64 = threads.into_iter().map(|it| it.join().unwrap()).sum();
         assert_eq!(

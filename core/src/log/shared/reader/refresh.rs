@@ -5,13 +5,16 @@
 //! operation that removes records at the end of a log first removes or replaces the files of the last segment
 //! (`FORMAT.md`, "Order of writing"). So after opening a file, the reader checks that the store of the last segment was
 //! not removed or replaced. If that check passes, the opened file is the one that was listed.
+//!
+//! With the default options a reader shows no record that its writer has not synced: see [`Reader::visible_end`].
 
 use std::sync::Arc;
 
 use super::Reader;
 use crate::{
-    Backend, Error, Offset, Result,
+    Access, Backend, Durability, Error, Offset, Result,
     error::BoxedError,
+    file_names::index_name,
     log::shared::{
         recover::{Listing, open_beside_writer},
         retries::{Retries, is_transient},
@@ -20,6 +23,7 @@ use crate::{
         writer::WriterState,
     },
     segment::{Segment, SegmentFiles},
+    sync::atomic::Ordering::SeqCst,
 };
 #[cfg(not(target_family = "wasm"))]
 use crate::{sync::Instant, sync::MutexGuard, sync::lock};
@@ -28,12 +32,21 @@ use crate::{sync::Instant, sync::MutexGuard, sync::lock};
 const CONFIRMED_TRIES: u32 = 3;
 
 impl<B: Backend> Reader<B> {
-    /// Reads the durable offset from the indexes, after a log was opened read-only.
+    /// Reads the durable offset from the indexes, and finds the log's end, after a log was opened read-only.
     pub(crate) fn load_durable_offset(&self) -> Result<(), BoxedError> {
         let mut writer = self.writer.lock_unchecked();
-        let is_current = self.update_durable(&self.segments.list(), writer.active().files());
+        let (list, active) = (self.segments.list_owned(), writer.active().files());
+        let is_current = self.update_durable(&list, active);
+        list.show_to(self.visible_end(&list, active, Offset(0)));
         drop(writer);
         if is_current { Ok(()) } else { self.refresh() }
+    }
+
+    /// Returns how often a read-only log has found its last store replaced. The count rises before the new records can be
+    /// read, and `Segments::wait_for_removal` waits for those.
+    #[inline]
+    pub(crate) fn replacements(&self) -> u64 {
+        self.replacements.load(SeqCst)
     }
 
     /// Locks the time of the last [`Reader::poll`] by a subscription, so that one subscription polls for all.
@@ -75,11 +88,58 @@ impl<B: Backend> Reader<B> {
             && (active.has_index_file() || !listed.has_index(active.base()))
             // Treat an error as a reason to reopen, because the writer may be truncating the segment.
             && matches!(active.refresh(), Ok(true));
-        self.wake_if_longer(end);
-        if is_refreshed {
-            return Ok(self.update_durable(&list, active));
+        if !is_refreshed {
+            return self.reopen(writer, &list);
         }
-        self.reopen(writer, &list)
+        let is_current = self.update_durable(&list, active);
+        let visible_end = self.visible_end(&list, active, end);
+        if visible_end > end {
+            self.segments.show_to(visible_end);
+            self.wake_if_longer(end);
+        }
+        Ok(is_current)
+    }
+
+    /// Returns the offset up to which records may be read, if those below `shown` were visible already.
+    ///
+    /// While a writer has the log open, that is as far as the indexes confirm. Without a writer it is the end of the
+    /// files, as for the next writer: a power cut can leave the index without the entries of acknowledged records.
+    fn visible_end(
+        &self,
+        list: &SegmentList<B>,
+        active: &SegmentFiles<B::File>,
+        shown: Offset,
+    ) -> Offset {
+        let (backend, options) = (self.directory.backend(), self.directory.options());
+        let stored = active.published_to();
+        let mut end = self.commit.durable().max(list.lowest());
+        if options.durability != Durability::Synced || end.max(shown) >= stored {
+            return stored;
+        }
+        // Ask only after the records were found, so that they cannot be those of a writer that has started since.
+        let lacks_index = || {
+            let index = backend.open(&index_name(active.base()), Access::Read);
+            index.is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound)
+        };
+        if !backend.may_have_writer() || !active.has_index_file() && lacks_index() {
+            return stored;
+        }
+        // A first entry looks like preallocated space. But an index has no bytes until its first record is synced.
+        if end >= shown
+            && list.bases().binary_search(&end).is_ok()
+            && matches!(Segment::has_index_bytes(backend, end, options), Ok(true))
+        {
+            end = end.next();
+        }
+        // The writer may be adding the entries of a batch, which it has synced as a whole.
+        if end > shown.max(active.base()) {
+            end = match active.read_hidden(Offset(end.0 - 1)) {
+                Some(Ok(record)) => record.batch_last().next(),
+                Some(Err(e)) => e.gap().map_or(end, |gap| gap.next()),
+                None => end,
+            };
+        }
+        end.max(shown).min(stored)
     }
 
     /// Wakes subscriptions only if the log has grown past `end`. Waiting subscriptions refresh the log themselves, so
@@ -102,11 +162,14 @@ impl<B: Backend> Reader<B> {
             // There are no segments: the writer is resetting the log and has not created the first new one yet.
             let last = writer.active().files();
             let end = old.next_offset();
-            self.notify_if_truncated(end, last.base());
             let _closed = self.segments.close_sealed();
+            self.replacements.fetch_add(1, SeqCst);
+            self.notify_if_truncated(end, last.base());
             old.hide_from(Offset(0));
             self.commit.set_durable(last.base());
-            self.segments.set_list(SegmentList::new(&[], last)?);
+            let list = SegmentList::new(&[], last)?;
+            list.show_to(last.base());
+            self.segments.set_list(list);
             self.notify_if_truncated(end, last.base());
             return Ok(true);
         };
@@ -120,12 +183,32 @@ impl<B: Backend> Reader<B> {
         } else {
             self.commit.advance_durable(opened.durable);
         }
+        let active = writer.active().files();
+        let is_current = self.update_durable(&list, active);
+        // Recovery may replace the store by a copy before it indexes the records that are visible already.
+        let last_shown = |files: &SegmentFiles<B::File>| {
+            let record = files.read_hidden(Offset(end.0.checked_sub(1)?))?;
+            Some(record.ok()?.into_frame())
+        };
+        let is_copy = || last_shown(active).is_some_and(|it| last_shown(last.files()) == Some(it));
+        let shown = if !is_truncated || is_copy() {
+            end
+        } else {
+            Offset(0)
+        };
+        list.show_to(self.visible_end(&list, active, shown));
         let _closed = self.segments.close_sealed();
+        if is_truncated || list.next_offset() < end {
+            self.replacements.fetch_add(1, SeqCst);
+        }
         self.notify_if_truncated(end, list.next_offset());
         self.segments.set_list(Arc::clone(&list));
         self.notify_if_truncated(end, list.next_offset());
+        if is_truncated {
+            self.status.subscribers().wake_with_fence();
+        }
         self.wake_if_longer(end);
-        Ok(self.update_durable(&list, writer.active().files()))
+        Ok(is_current)
     }
 
     /// Notifies subscriptions of a truncation if the log's new end, `next`, is below its old `end`.

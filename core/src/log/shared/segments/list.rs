@@ -13,7 +13,7 @@ use crate::{
         Mutex, MutexGuard,
         atomic::{
             AtomicU64,
-            Ordering::{AcqRel, Acquire},
+            Ordering::{AcqRel, Acquire, Release},
         },
         atomic_arc::{ArcSwapOption, Guard},
         lock,
@@ -30,7 +30,8 @@ pub(crate) struct SegmentList<B: Backend> {
     /// The base offset of each entry, for binary search.
     bases: Vec<Offset>,
     entries: Vec<Arc<SegmentEntry<B>>>,
-    /// The offset at which a running or failed truncation ends the log, or `u64::MAX`.
+    /// The offset at which a running or failed truncation ends the log, or `u64::MAX`. In a read-only log, the first
+    /// offset that it does not show yet.
     hidden_from: AtomicU64,
 }
 
@@ -180,6 +181,19 @@ impl<B: Backend> SegmentList<B> {
                 files.hide_from(next);
             }
         }
+    }
+
+    /// Lets a read-only log end at `next`. No sealed segment may be opened meanwhile.
+    pub(crate) fn show_to(&self, next: Offset) {
+        let (next, before) = (next.max(self.lowest()), self.hidden_from());
+        let is_affected =
+            |entry: &&Arc<SegmentEntry<B>>| entry.next.is_none_or(|end| end > before.min(next));
+        // Raise the segments' ends first, or a read would find records missing.
+        for entry in self.entries.iter().rev().take_while(is_affected) {
+            entry.files().iter().for_each(|it| it.show_to(next));
+            entry.expired().iter().for_each(|it| it.show_to(next));
+        }
+        self.hidden_from.store(next.0, Release);
     }
 
     /// Returns the segment of an offset that readers can see, and otherwise the error for reading it.

@@ -1,17 +1,22 @@
-//! Wakes the workers of idle logs for their timed tasks: retention by age, and the sync interval. All logs of the
-//! process share one thread for that, which runs only while an alarm is set.
+//! Wakes the workers of idle logs for their timed tasks: retention by age, and the sync interval. Also wakes the
+//! streams of read-only logs for their polls. All logs of the process share one thread for that, which runs only while an alarm is set.
 
 use std::{
     collections::BTreeMap,
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, PoisonError},
+    task::Waker,
     time::Duration,
 };
 
 use super::Worker;
-use crate::sync::{
-    Condvar, Instant, Mutex, lock,
-    process::{OwningProcess, PerProcess},
-    thread,
+use crate::{
+    Error,
+    sync::{
+        Condvar, Instant, Mutex, lock,
+        process::{OwningProcess, PerProcess},
+        thread,
+    },
 };
 
 /// The pause after a worker's thread could not be started.
@@ -42,7 +47,10 @@ impl Alarm {
     pub(crate) fn set<T: Send + 'static>(worker: &Arc<Worker<T>>, wait: Duration) -> Option<Self> {
         let worker = Arc::downgrade(worker);
         let wake = |worker: Arc<Worker<T>>| worker.submit(|_| ()) || worker.lock().is_stopped;
-        let wake = Box::new(move || worker.upgrade().is_none_or(wake));
+        Self::run(Box::new(move || worker.upgrade().is_none_or(wake)), wait)
+    }
+
+    fn run(wake: Wake, wait: Duration) -> Option<Self> {
         let (alarms, changed) = ALARMS.get();
         let mut alarms = lock(alarms);
         let key = (Instant::now().checked_add(wait)?, alarms.count);
@@ -66,6 +74,45 @@ impl Drop for Alarm {
         if self.1.is_current() && lock(alarms).workers.remove(&self.0).is_some() {
             changed.notify_one();
         }
+    }
+}
+
+/// Wakes a task after a while, unless it is dropped before.
+pub struct TimedWake {
+    _alarm: Alarm,
+    /// Owned here, because dropping a waker runs user code, and alarms are dropped under their lock.
+    _waker: Arc<Waker>,
+}
+
+impl TimedWake {
+    /// Wakes `waker` after `wait`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Io`] if no thread can be started for that.
+    pub fn after(wait: Duration, waker: &Waker) -> crate::Result<Self> {
+        let waker = Arc::new(waker.clone());
+        let weak = Arc::downgrade(&waker);
+        let wake = move || {
+            // A waker that panics must not end the thread of all alarms.
+            let wake = || drop(weak.upgrade().inspect(|it| it.wake_by_ref()));
+            let _ = catch_unwind(AssertUnwindSafe(wake));
+            true
+        };
+        let alarm = Alarm::run(Box::new(wake), wait).ok_or_else(|| {
+            let source = std::io::ErrorKind::OutOfMemory.into();
+            Error::io("start", "a thread that polls the log", source)
+        })?;
+        Ok(Self {
+            _alarm: alarm,
+            _waker: waker,
+        })
+    }
+}
+
+impl std::fmt::Debug for TimedWake {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TimedWake").finish_non_exhaustive()
     }
 }
 

@@ -103,7 +103,10 @@ pub(super) fn open_existing(
             log.report_to(report);
             Box::new(log)
         }
-        (EngineKind::Native, Mode::Read) => Box::new(native::open_to_read(directory, options)?),
+        (EngineKind::Native, Mode::Read) => {
+            let files = native::files_to_read(directory)?;
+            Box::new(proglog::Log::open_read_only_on(files, options)?)
+        }
         (EngineKind::Wasm, mode) => {
             let limits = Limits::of(&options);
             let log = WasmLog::open_existing(directory, mode, options, limits)?;

@@ -90,7 +90,7 @@ impl Standalone {
                 .find(name)?
                 .file
                 .home()
-                .open(Mode::Read, Options::new())
+                .open(Mode::Read, Options::new().as_stored())
                 .ok()?;
             let last = Offset(log.next_offset().ok()?.0.checked_sub(1)?);
             log.read(last).ok()?.appended_ms()

@@ -177,7 +177,7 @@ impl DirectoryCopy {
     ///
     /// [`ErrorKind::Io`].
     pub fn copy_metadata(&mut self) -> Result<()> {
-        let end = match self.home().open(Mode::Read, Options::new()) {
+        let end = match self.home().open(Mode::Read, Options::new().as_stored()) {
             Err(error) if error.kind() == ErrorKind::InvalidArgument => Offset(0),
             log => log?.next_offset()?,
         };

@@ -187,7 +187,7 @@ impl DirectStreams {
             return plain(self.streams.bytes_of(name));
         }
         let home = home_of(&self.server, name)?;
-        let records = store_bytes(&*home.open(Mode::Read, Options::new())?)?;
+        let records = store_bytes(&*home.open(Mode::Read, Options::new().as_stored())?)?;
         Ok(records + summary::describe(&home)?.map_or(0, |it| it.bytes))
     }
 

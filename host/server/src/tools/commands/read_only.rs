@@ -41,7 +41,8 @@ impl Disk for ReadOnlyDisk {
         options: Options,
         report: OutageReporter,
     ) -> Result<Box<dyn Engine>> {
-        self.0.open_log(path, Mode::Read, options, report)
+        self.0
+            .open_log(path, Mode::Read, options.as_stored(), report)
     }
 
     forward! {

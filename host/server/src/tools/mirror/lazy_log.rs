@@ -39,7 +39,7 @@ impl LazyLog {
             return Ok(&**log);
         }
         let options = Options::new().open_segments_max(OPEN_SEGMENTS_MAX);
-        let log = self.home.open(Mode::Read, options)?;
+        let log = self.home.open(Mode::Read, options.as_stored())?;
         Ok(&**self.log.get_or_init(|| log))
     }
 

@@ -254,8 +254,9 @@ fn verify(log: &Log<BookFiles>) -> Result<Report, Failure> {
 }
 
 fn open_without(directory: &Path, hidden: Vec<String>) -> Result<Log<BookFiles>, Failure> {
-    let opened = files_to_read(directory)
-        .and_then(|files| Log::open_read_only_on(BookFiles { files, hidden }, Options::new()));
+    let opened = files_to_read(directory).and_then(|files| {
+        Log::open_read_only_on(BookFiles { files, hidden }, Options::new().as_stored())
+    });
     opened.map_err(|error| match proglog_host::Error::from(error) {
         // The options are valid, so this error means that the directory has no log.
         error if error.kind() == ErrorKind::InvalidArgument => {

@@ -1,8 +1,12 @@
 //! Locks on directories and files. They call `flock` directly, because the standard library's are stubs on Android.
 
-use std::{fs::File, io, path::Path};
+use std::{fs::File, io, path::Path, thread, time::Duration};
 
-use rustix::{fs::FlockOperation, io::retry_on_intr};
+use rustix::{
+    fs::FlockOperation,
+    io::retry_on_intr,
+    process::{Flock, FlockType, fcntl_getlk},
+};
 
 use super::{
     super::{LOCK_FILE, is_empty, uninterrupted},
@@ -10,6 +14,9 @@ use super::{
     owner::Owner,
     sync::is_unsupported,
 };
+
+/// How many milliseconds a writer waits for readers that are testing the lock.
+const TESTED_MS_MAX: u32 = 1000;
 
 /// See [`DirectoryLock`](crate::DirectoryLock).
 #[derive(Debug)]
@@ -27,7 +34,7 @@ impl Lock {
 
     /// Fails with [`io::ErrorKind::WouldBlock`] if another writer has the lock.
     pub(crate) fn take(path: &Path, directory: File) -> io::Result<Self> {
-        let is_locked = match try_lock(&directory) {
+        let is_locked = match lock_after_tests(&directory) {
             // macOS cannot lock a directory on a file server.
             Err(e) if is_unsupported(&e) => false,
             locked => locked.map(|()| true)?,
@@ -42,6 +49,25 @@ impl Lock {
             directory,
             file,
         })
+    }
+
+    /// Returns whether a writer has the lock. `flock` cannot be asked, so this takes a shared lock for a moment.
+    pub(crate) fn is_held(path: &Path) -> io::Result<bool> {
+        let directory = File::open(path)?;
+        match flock(&directory, FlockOperation::NonBlockingLockShared) {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(true),
+            Err(e) if is_unsupported(&e) => {}
+            locked => locked?,
+        }
+        // Closing the file would release this process's own lock on it. The shared lock shows that it has none.
+        let is_held = match File::open(path.join(LOCK_FILE)) {
+            Ok(file) => uninterrupted(|| fcntl_getlk(&file, &Flock::from(FlockType::WriteLock)))
+                .map(|holder| holder.is_some()),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(e) => Err(e),
+        };
+        let _ = flock(&directory, FlockOperation::Unlock);
+        is_held
     }
 
     pub(crate) fn keeps_out_all(&self) -> bool {
@@ -65,6 +91,20 @@ pub(crate) fn try_lock(file: &File) -> io::Result<()> {
 
 fn flock(file: &File, operation: FlockOperation) -> io::Result<()> {
     uninterrupted(|| rustix::fs::flock(file, operation))
+}
+
+/// Like [`try_lock`], but waits while only shared locks are in the way: see [`Lock::is_held`].
+fn lock_after_tests(directory: &File) -> io::Result<()> {
+    for _ in 0..TESTED_MS_MAX {
+        match try_lock(directory) {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
+            locked => return locked,
+        }
+        flock(directory, FlockOperation::NonBlockingLockShared)?;
+        flock(directory, FlockOperation::Unlock)?;
+        thread::sleep(Duration::from_millis(1));
+    }
+    try_lock(directory)
 }
 
 pub(crate) fn is_empty_and_unlocked(directory: &Path) -> bool {

@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     io,
-    os::windows::io::AsRawHandle,
+    os::windows::{fs::FileExt, io::AsRawHandle},
     path::Path,
 };
 
@@ -35,6 +35,18 @@ impl Lock {
     /// Fails with [`io::ErrorKind::WouldBlock`] if another writer has the lock.
     pub(crate) fn take(_directory: &Path, file: File) -> io::Result<Self> {
         try_lock(&file).map(|()| Self(file))
+    }
+
+    /// Returns whether a writer has the lock. A read of the locked byte fails then, even past the end of the file.
+    pub(crate) fn is_held(directory: &Path) -> io::Result<bool> {
+        let file = match File::open(directory.join(LOCK_FILE)) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
+            opened => opened?,
+        };
+        match file.seek_read(&mut [0], u64::from(POSITION_HIGH) << 32) {
+            Err(e) if is_among(&e, &[ERROR_LOCK_VIOLATION]) => Ok(true),
+            read => read.map(|_| false),
+        }
     }
 
     pub(crate) fn keeps_out_all(&self) -> bool {

@@ -256,7 +256,7 @@ pub(super) fn empty_log() -> Result<Box<dyn Engine>> {
 /// Opens a log read-only, within [`READING_DESCRIPTORS`].
 pub(super) fn open_briefly(home: &Home) -> Result<Box<dyn Engine>> {
     let options = Options::new().open_segments_max(NonZero::<u8>::MIN);
-    home.open(Mode::Read, options)
+    home.open(Mode::Read, options.as_stored())
 }
 
 /// Returns the latest timestamp of a log, 0 if it has none, or `None` if its last records cannot be read.
