@@ -254,7 +254,8 @@ export class LogBase {
    * @param {never[]} none takes no callback; use `for await`
    * @returns {AsyncGenerator<LogRecord, void, void>}
    * @throws {ProglogError} "Corrupt" at a damaged record. With `from`, "OffsetOutOfRange" if a removal overtakes the scan;
-   *   without it, the scan continues with the remaining records
+   *   without it, the scan continues with the remaining records. "OffsetOutOfRange" also if records that it has yielded
+   *   were truncated, and new ones have taken their offsets
    */
   scan(range = {}, ...none) {
     warnOfCallback("scan", [range, ...none]);
@@ -271,12 +272,24 @@ export class LogBase {
     // A caller that has chosen the start must learn of removed records, so only other scans adapt to a truncation.
     const adapts = from === undefined;
     let isStale = false;
+    const { ends } = this.#calls;
+    let seen = ends.length;
+    let yieldedTo = 0n;
+    /** The lowest truncation that has removed yielded records. @type {bigint | undefined} */
+    let cut;
+    const checkNotReplaced = () => {
+      for (const end of ends.slice(seen)) if (end < (cut ?? yieldedTo)) cut = end;
+      seen = ends.length;
+      if (cut === undefined || cut >= this.nextOffset) return;
+      throw new ProglogError("OffsetOutOfRange", `the log was truncated to offset ${cut} before record ${next} was read; continue from ${cut}`);
+    };
     while (to === undefined || next === undefined || next < to) {
       const { records, revision } = await this.#queue.read(async (call) => {
         if (next === undefined || (adapts && next < this.lowestOffset)) next = this.lowestOffset;
         const at = next;
         const isOvertaken = () => adapts && (at < this.lowestOffset || at > this.nextOffset);
         const records = isOvertaken() ? NO_RECORDS : await ahead.read(call, at, isStale, isOvertaken);
+        checkNotReplaced();
         return { records, revision: this.#calls.revision };
       });
       if (!records) continue;
@@ -285,7 +298,7 @@ export class LogBase {
       for (; record; record = records.next()) {
         if (to !== undefined && record.offset >= to) return;
         yield record;
-        next = record.offset + 1n;
+        yieldedTo = next = record.offset + 1n;
         isStale = revision !== this.#calls.revision;
         if (isStale) break;
       }

@@ -24,7 +24,7 @@ const REMOVALS = [
   ["a redaction", (log) => log.redact(2n), "d", "d"],
   ["a compaction", (log) => log.compact(), "d", "d"],
   ["a truncation", (log) => log.truncateAfter(1n).then(() => log.append("new")), "new", "new"],
-  ["a reset", (log) => log.reset().then(() => log.append("new")), "the end", "new"],
+  ["a reset", (log) => log.reset().then(() => log.append("new")), "OffsetOutOfRange", "new"],
   ["the removal of old segments", (log) => log.truncateBefore(4n), "last", "OffsetOutOfRange"],
 ];
 
@@ -51,6 +51,19 @@ test("a scan from a given offset fails if a truncation at either end overtakes i
     await scan.next();
     await log[call](call === "truncateBefore" ? 4n : 0n);
     await assert.rejects(scan.next(), { kind: "OffsetOutOfRange" }, call);
+  }
+});
+
+test("a scan does not mix truncated records with their successors", async (t) => {
+  for (const from of [undefined, 0n]) {
+    const log = await Log.open(join(scratch.path, `mixed from ${from}`), { lock: false });
+    t.after(() => log.close());
+    await log.appendBatch(["a", "b", "c"]);
+    const scan = log.scan({ from });
+    for (let count = 0; count < 3; count++) await scan.next();
+    await log.truncateAfter(0n);
+    await log.appendBatch(["X", "Y", "Z"]);
+    await assert.rejects(scan.next(), { kind: "OffsetOutOfRange", message: /continue from 1$/ });
   }
 });
 
