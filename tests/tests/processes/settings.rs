@@ -103,13 +103,13 @@ fn with_all_file_calls(directory: &Path, open: Open<'_>) {
     log.reset().unwrap();
     log.close().unwrap();
     let path = directory.join("new/log");
-    Log::open(path, options).unwrap().remove().unwrap();
-    assert_eq!(
-        fs::read_dir(directory.join("new"))
-            .map(Iterator::count)
-            .unwrap_or(0),
-        0
-    );
+    let log = Log::open(path, options).unwrap();
+    (0..10).for_each(|_| _ = log.append("paid").unwrap());
+    let copied = log.snapshot(directory.join("copy")).unwrap();
+    assert_eq!(copied, Offset(0)..Offset(10));
+    log.remove().unwrap();
+    // This fails unless the log's directory is gone.
+    proglog::system::uninterrupted(|| fs::remove_dir(directory.join("new"))).unwrap();
 }
 
 /// Returns a command under which every second file call of each kind fails with `EINTR`.

@@ -32,7 +32,9 @@ use crate::{
     },
     segment::{Place, Segment, SegmentFiles},
     storage::{fs::server_directory::is_in_unfinished_copy, zeros},
-    system::{MOVES_OPEN_FILES, current_path, identity_of_target},
+    system::{
+        MOVES_OPEN_FILES, current_path, exists, identity_of_target, is_dir, metadata, uninterrupted,
+    },
 };
 
 const ENTRY: usize = 12;
@@ -133,7 +135,7 @@ impl Unfinished {
         let offsets = loop {
             match copy_files(source, directory, copy_store, &mut copied) {
                 Ok(Some(offsets)) => break offsets,
-                Err(e) if !is_transient(&e) || !source.is_dir() || !retries.wait() => {
+                Err(e) if !is_transient(&e) || !is_dir(source) || !retries.wait() => {
                     return Err(e.into());
                 }
                 Ok(None) if !retries.wait() => {
@@ -146,7 +148,7 @@ impl Unfinished {
         };
         let end = LogEnd::find(&FsBackend::inspect(directory)?, 0)?;
         // Check that the copy has its first segment: the source may have lost its lowest ones during the copy.
-        let has_start = || directory.join(store_name(offsets.start)).exists();
+        let has_start = || exists(&directory.join(store_name(offsets.start)));
         if end.is_some_and(|(end, _)| end.next_offset() == offsets.end) && has_start() {
             return Ok(offsets);
         }
@@ -246,7 +248,7 @@ fn copy_files(
 
 fn version(directory: &Path, base: Offset) -> Result<Version, BoxedError> {
     let path = current_path(&directory.join(store_name(base)));
-    let found = fs::metadata(&path)
+    let found = metadata(&path)
         .and_then(|it| Ok((identity_of_target(&path)?, it.len(), it.modified().ok())));
     found.map_err(|e| failed("open", &path, e))
 }
@@ -334,7 +336,7 @@ fn link(from: &Path, to: &Path) -> Result<bool, BoxedError> {
         // A reader of one name could keep the other's directory from being removed.
         return Ok(false);
     }
-    match fs::hard_link(from, to) {
+    match uninterrupted(|| fs::hard_link(from, to)) {
         Ok(()) => Ok(true),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Err(failed("link", from, e)),
         Err(_) => Ok(false),
@@ -391,7 +393,7 @@ fn copy_entries(
     let in_place = in_place.last().map_or(0, |(_, n)| n as usize + 1);
     // In a long index file, a lone all-zero entry may be preallocated space. Omit it, because in the shorter copy it
     // would count as a real entry.
-    let bytes = fs::metadata(from).map_or(0, |found| found.len());
+    let bytes = metadata(from).map_or(0, |found| found.len());
     let is_lone = in_place == 1 && entries[..ENTRY] == [0; ENTRY] && bytes > LONE_ENTRY_BYTES_MAX;
     entries.truncate(if is_lone { 0 } else { in_place * ENTRY });
     confirm_records(&mut entries, active, next);
@@ -458,7 +460,7 @@ fn remove_segments(directory: &Path, kept: &Versions) -> Result<(), BoxedError> 
         let base = store_base(&name).or_else(|| index_base(&name));
         if base.is_some_and(|base| !kept.contains_key(&base)) {
             let path = directory.join(name);
-            fs::remove_file(&path).map_err(|e| failed("remove", &path, e))?;
+            uninterrupted(|| fs::remove_file(&path)).map_err(|e| failed("remove", &path, e))?;
         }
     }
     Ok(())

@@ -9,8 +9,10 @@ use std::{
 #[cfg(unix)]
 use crate::system::LogOwner;
 use crate::{
-    CopyOwner, Error, FsBackend, Result, error::BoxedError, storage::fs::server_directory::COPIED,
-    system,
+    CopyOwner, Error, FsBackend, Result,
+    error::BoxedError,
+    storage::fs::server_directory::COPIED,
+    system::{self, uninterrupted},
 };
 
 /// A directory that `mkfs` creates. A destination that has nothing else counts as empty.
@@ -91,7 +93,9 @@ impl Unfinished {
         }
         let mark = lock_mark(&directory).inspect_err(|_| {
             // Clean up with `remove_dir`, which leaves a directory alone if it has files.
-            let _ = found.is_none().then(|| fs::remove_dir(&directory));
+            let _ = found
+                .is_none()
+                .then(|| uninterrupted(|| fs::remove_dir(&directory)));
         })?;
         let mut copy = Self {
             directory,
@@ -138,7 +142,7 @@ impl Unfinished {
         if self.directory != self.destination {
             let was_locked = !system::MOVES_OPEN_FILES && self.mark.take().is_some();
             // This replaces an empty directory, but fails if the directory has files.
-            let renamed = system::rename(&self.directory, &self.destination);
+            let renamed = uninterrupted(|| system::rename(&self.directory, &self.destination));
             renamed.map_err(|e| failed("create directory", &self.destination, e))?;
             self.directory.clone_from(&self.destination);
             if was_locked {
@@ -165,7 +169,7 @@ impl Unfinished {
         self.owner.apply(&self.directory, false)?;
         self.owner.apply_to_directory(&self.directory)?;
         let mark = self.directory.join(CopyOwner::MARK);
-        fs::remove_file(&mark).map_err(|e| failed("remove", &mark, e))?;
+        uninterrupted(|| fs::remove_file(&mark)).map_err(|e| failed("remove", &mark, e))?;
         // Windows cannot rename a directory with an open file.
         self.mark = None;
         let synced = sync_directory(&self.directory).map_err(Error::from);
@@ -192,10 +196,12 @@ impl Unfinished {
                 .iter()
                 .filter(|it| it.file_name() != CopyOwner::MARK)
                 .filter(|it| self.found.is_none() || is_copied(it));
-            entries.try_for_each(|entry| match entry.file_type()?.is_dir() {
-                true => fs::remove_dir_all(entry.path()),
-                false => fs::remove_file(entry.path()),
-            })
+            entries.try_for_each(
+                |entry| match uninterrupted(|| entry.file_type())?.is_dir() {
+                    true => uninterrupted(|| fs::remove_dir_all(entry.path())),
+                    false => uninterrupted(|| fs::remove_file(entry.path())),
+                },
+            )
         });
         removed.map_err(|e| failed("empty", &self.directory, e))?;
         sync_directory(&self.directory)
@@ -205,11 +211,11 @@ impl Unfinished {
 impl Drop for Unfinished {
     fn drop(&mut self) {
         if !self.is_kept && self.clear().is_ok() {
-            let _ = fs::remove_file(self.directory.join(CopyOwner::MARK));
+            let _ = uninterrupted(|| fs::remove_file(self.directory.join(CopyOwner::MARK)));
             self.mark = None;
             let _ = match self.found.take() {
                 Some(permissions) => fs::set_permissions(&self.directory, permissions),
-                None => fs::remove_dir(&self.directory),
+                None => uninterrupted(|| fs::remove_dir(&self.directory)),
             };
         }
     }
@@ -256,7 +262,7 @@ impl Model {
     }
 
     fn apply_to_file(&self, entry: &DirEntry, syncs: bool) -> io::Result<()> {
-        if !entry.file_type()?.is_file() {
+        if !uninterrupted(|| entry.file_type())?.is_file() {
             return Ok(());
         }
         let file = system::open_for_metadata(&entry.path())?;
@@ -294,19 +300,21 @@ fn check_destination(
     };
     // Drop a suffix such as `/.`, because no directory can be renamed to a path that ends in one.
     let place = destination.with_file_name(name);
-    if place.is_symlink() {
+    if system::symlink_metadata(&place).is_ok_and(|it| it.is_symlink()) {
         // A directory cannot be renamed to a symbolic link, wherever the link leads.
         return refuse("is a symbolic link; give the directory itself");
     }
     // Check for a destination inside the log's directory now, before any parent directories are created there.
-    let existing = place.ancestors().find(|found| found.is_dir());
+    let existing = place.ancestors().find(|found| system::is_dir(found));
     let existing = existing.unwrap_or(Path::new("."));
-    let real = |path| fs::canonicalize(path).map_err(|e| failed("open directory", path, e));
+    let real = |path| {
+        uninterrupted(|| fs::canonicalize(path)).map_err(|e| failed("open directory", path, e))
+    };
     let (existing, source) = (real(existing)?, real(source)?);
     if existing.starts_with(&source) {
         return refuse("is inside the log's directory; give one outside it");
     }
-    let found = fs::metadata(&place).ok().map(|it| it.permissions());
+    let found = system::metadata(&place).ok().map(|it| it.permissions());
     if found.is_some() && source.starts_with(&existing) {
         return refuse("is not empty; give a new or empty directory");
     }
@@ -316,7 +324,7 @@ fn check_destination(
 /// Returns whether an [`Unfinished`] has marked this directory. Its marker file is empty, whereas other kinds of copy
 /// write content to theirs.
 fn is_marked(directory: &Path) -> bool {
-    let mark = fs::symlink_metadata(directory.join(CopyOwner::MARK));
+    let mark = system::symlink_metadata(&directory.join(CopyOwner::MARK));
     mark.is_ok_and(|it| it.is_file() && it.len() == 0)
 }
 
@@ -340,7 +348,7 @@ fn lock_mark(directory: &Path) -> Result<File> {
     let mark = mark.map_err(|e| failed("create", &path, e))?;
     match system::try_lock(&mark) {
         // Check that the marker still exists, because a copy that has just finished also releases the lock.
-        Ok(()) if path.exists() => Ok(mark),
+        Ok(()) if system::exists(&path) => Ok(mark),
         // This file system has no locks.
         Err(e) if is_new && e.kind() != io::ErrorKind::WouldBlock => Ok(mark),
         _ => Err(in_progress(directory)),
@@ -368,7 +376,7 @@ fn in_progress(directory: &Path) -> Error {
 }
 
 fn content(directory: &Path) -> io::Result<Vec<DirEntry>> {
-    let mut entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
+    let mut entries = uninterrupted(|| fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>())?;
     entries.retain(|it| it.file_name() != LOST_AND_FOUND);
     Ok(entries)
 }
@@ -379,7 +387,7 @@ fn make_private(directory: &Path) -> io::Result<()> {
     let mut options = fs::DirBuilder::new();
     #[cfg(unix)]
     std::os::unix::fs::DirBuilderExt::mode(&mut options, 0o700);
-    options.create(directory)
+    uninterrupted(|| options.create(directory))
 }
 
 pub(crate) fn parent_of(path: &Path) -> &Path {
