@@ -137,7 +137,7 @@ async function untilChanged(log) {
   const [before, changed] = [state(), new AbortController()];
   const timer = setInterval(() => state() === before || changed.abort(), POLL_MS);
   try {
-    await log.subscribe({ from: log.nextOffset, signal: changed.signal }).next();
+    await log.subscribe({ from: log.nextOffset, signal: changed.signal, onTruncate: () => changed.abort() }).next();
   } finally {
     clearInterval(timer);
   }

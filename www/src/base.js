@@ -37,7 +37,7 @@ import { SHIP_OPTIONS, ship } from "./ship.js";
  * @property {AbortSignal} [signal] ends the subscription
  * @property {(nextOffset: bigint) => unknown} [onTruncate] called when records that the subscription has passed were
  *   removed from the log's end, as by `reset` or `truncateAfter`. Discard the records from `nextOffset` on. The
- *   subscription awaits the result, and then continues at that offset
+ *   subscription awaits the result, and then continues at that offset. Without this function, it fails instead
  */
 
 /**
@@ -313,7 +313,8 @@ export class LogBase {
    * @param {never[]} none takes no callback; use `for await`
    * @returns {AsyncGenerator<LogRecord, void, void>}
    * @throws {ProglogError} "Corrupt" at a damaged record; "Unavailable" if the tab that has the files does not answer
-   *   for 10 s
+   *   for 10 s; "OffsetOutOfRange" if a removal overtakes it, or, without `onTruncate`, if records that it has passed
+   *   were truncated
    */
   subscribe(options = {}, ...none) {
     warnOfCallback("subscribe", [options, ...none]);
@@ -336,6 +337,8 @@ export class LogBase {
     let isStale = false;
     // Without `from`, the subscription begins at the lowest offset, even if the cached one is outdated.
     let isAtLowest = from === undefined;
+    // The caller has the records below this offset: those that were yielded, or that precede its own start.
+    let heldTo = typeof from === "bigint" ? from : 0n;
     while (!signal?.aborted) {
       const { offsets, records, revision, isRewound } = await this.#queue.read(async (call) => {
         if (seen === undefined) {
@@ -349,6 +352,9 @@ export class LogBase {
         seen = ends.length;
         // `onTruncate` runs outside this turn, so that it can call the log.
         if (onTruncate && next < passed) return { offsets: this.#calls.offsets, isRewound: true };
+        if (!onTruncate && next < heldTo) {
+          throw new ProglogError("OffsetOutOfRange", `the log was truncated to offset ${next}; discard the records from there on, and subscribe again, or give onTruncate`);
+        }
         const isTrimmed = () => isAtLowest && next < this.lowestOffset;
         if (isTrimmed()) next = this.lowestOffset;
         // Take the offsets before reading, so that an append during the read counts as a change.
@@ -363,7 +369,7 @@ export class LogBase {
         if (signal?.aborted) return;
         isAtLowest = false;
         yield record;
-        next = record.offset + 1n;
+        heldTo = next = record.offset + 1n;
         isStale = revision !== this.#calls.revision;
         if (isStale) break;
       }

@@ -24,7 +24,7 @@ const REMOVALS = [
   ["a redaction", (log) => log.redact(2n), "d", "d"],
   ["a compaction", (log) => log.compact(), "d", "d"],
   ["a truncation", (log) => log.truncateAfter(1n).then(() => log.append("new")), "new", "new"],
-  ["a reset", (log) => log.reset().then(() => log.append("new")), "OffsetOutOfRange", "new"],
+  ["a reset", (log) => log.reset().then(() => log.append("new")), "OffsetOutOfRange", "OffsetOutOfRange"],
   ["the removal of old segments", (log) => log.truncateBefore(4n), "last", "OffsetOutOfRange"],
 ];
 
@@ -166,7 +166,7 @@ for (const how of /** @type {const} */ (["scan", "subscribe"])) {
 
 test("a subscription rewinds if a cut overtakes its read", async (t) => {
   const log = await openOvertaken(t, (it) => it.truncateAfter(1n));
-  const subscription = log.subscribe({ from: 3n });
+  const subscription = log.subscribe({ from: 3n, onTruncate() {} });
   await subscription.next();
   await log.redact(0n);
   const next = subscription.next();
@@ -219,6 +219,18 @@ test("`onTruncate` runs before the next record, and only if the subscription has
   await failing.next();
   await log.reset();
   await assert.rejects(failing.next(), /the view has failed/);
+});
+
+test("without `onTruncate`, a subscription fails only if its caller may hold truncated records", async (t) => {
+  const log = await Log.open(join(scratch.path, "without onTruncate"), { lock: false });
+  t.after(() => log.close());
+  await log.appendBatch(["a", "b"]);
+  const failed = assert.rejects(log.subscribe({ from: 2n }).next(), { kind: "OffsetOutOfRange", message: /truncated to offset 1;/ });
+  const atEnd = log.subscribe({ from: "end" }).next();
+  await log.truncateAfter(0);
+  await log.append("new");
+  await failed;
+  assert.equal((await atEnd).value?.offset, 1n);
 });
 
 browser.test("a waiting subscription learns of a reset in another tab", async () => {

@@ -417,7 +417,7 @@ test("a subscription yields what is appended after a reset, although it has pass
     const seen = /** @type {string[]} */ ([]);
     const until = new AbortController();
     const subscribed = (async () => {
-      for await (const { offset, value } of log.subscribe({ signal: until.signal })) {
+      for await (const { offset, value } of log.subscribe({ signal: until.signal, onTruncate() {} })) {
         seen.push(`${offset} ${new TextDecoder().decode(value)}`);
         if (seen.length === 3) await log.reset();
         if (seen.length === 3) await log.appendBatch(["d", "e"]);
