@@ -18,11 +18,13 @@ pub(crate) const SNAPSHOT_FILES: [&str; 2] = [".in-snapshot", "streams.manifest"
 pub(crate) fn is_snapshot(names: &[String]) -> bool {
     let [sign, manifest] = SNAPSHOT_FILES;
     let has = |file: &str| names.iter().any(|name| name == file);
-    let is_of_server = |name: &String| name.starts_with("streams") && name != manifest;
-    (has(manifest) || has(sign) && !has("stream.json"))
-        && !has("clock.json")
-        && !has("proglog.unfinished")
-        && !names.iter().any(is_of_server)
+    let of_servers = [
+        "clock.json",
+        "streams.catalog",
+        "streams.spare",
+        "proglog.unfinished",
+    ];
+    (has(manifest) || has(sign) && !has("stream.json")) && !of_servers.into_iter().any(has)
 }
 
 /// Returns whether a file that begins with these bytes may be an index: it is empty, or begins with relative offset 0.

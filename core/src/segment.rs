@@ -36,7 +36,7 @@ pub(crate) use self::{
     compare_ahead::CompareAhead,
     cut_copy::CutCopy,
     files::{
-        remove_files, remove_index, remove_store, require_unheld, settle_replacement,
+        is_own_index, remove_files, remove_index, remove_store, require_unheld, settle_replacement,
         sync_directory,
     },
     kept::{keep_ranges, may_be_set_aside, remove_kept},

@@ -5,12 +5,34 @@ use std::io;
 use crate::{
     Error, Offset,
     error::{BoxedError, held},
-    file_names::{CUT_SUFFIX, MAY_BE_WINDOWS, NEXT_SUFFIX, index_name, rewritten_name, store_name},
+    file_names::{
+        CUT_SUFFIX, MAY_BE_WINDOWS, NEXT_SUFFIX, index_name, may_be_index, rewritten_name,
+        store_name,
+    },
     storage::{
         Access, Backend, BackendFile,
         replace::{HALF_DONE, open_current, replace, write_cut_copy},
     },
 };
+
+/// Tells an index without a store from another program's file with such a name.
+pub(crate) fn is_own_index<B: Backend>(backend: &B, name: &str) -> io::Result<bool> {
+    let mut start = [0; size_of::<u32>()];
+    backend.open(name, Access::Read)?.read_at(&mut start, 0)?;
+    Ok(may_be_index(&start))
+}
+
+/// Renames another program's file that has the name of a new segment's index to `{name}.other-{n}`. Returns whether
+/// there was one. A refusal would stop the log's appends, and the file may also be a damaged index.
+pub(super) fn make_way_for_index<B: Backend>(backend: &B, name: &str) -> Result<bool, BoxedError> {
+    if !matches!(is_own_index(backend, name), Ok(false)) {
+        return Ok(false);
+    }
+    let mut names = (1_u64..).map(|n| format!("{name}.other-{n}"));
+    let free = names.find(|it| backend.open(it, Access::Read).is_err());
+    replace_file(backend, name, &free.unwrap_or_default())?;
+    sync_directory(backend).map(|()| true)
+}
 
 /// Renames the file `from` to `to`. If there was a file `to`, it is replaced.
 pub(super) fn replace_file<B: Backend>(

@@ -103,7 +103,10 @@ impl<B: Backend> Segment<B> {
         }
         // Replace the file instead of cutting it in place, because a reader in another process may have mapped it.
         drop(index);
-        cut_file(backend, &name, 0)
+        match super::files::make_way_for_index(backend, &name)? {
+            true => Ok(()),
+            false => cut_file(backend, &name, 0),
+        }
     }
 
     /// Opens an existing segment. Scans the store only if the segment was not closed cleanly. With `writable`, the

@@ -192,6 +192,7 @@ pub(super) fn copy_store<B: Backend>(
 pub(crate) fn create_gap_segment<B: Backend>(backend: &B, gap: Gap) -> Result<(), BoxedError> {
     let base = gap.last;
     let (made, _) = copies(base);
+    super::files::make_way_for_index(backend, &index_name(base))?;
     // Write the index first, because an index without a store is ignored.
     let mut index = SequentialWriter::new(backend, &index_name(base))?;
     index.put(&encode_entry(0, 0))?;

@@ -42,7 +42,7 @@ fn commands_leave_the_files_beside_a_plain_log_alone(engine: &str) {
     let [before, copy] = ["before", "copy"].map(|it| log.path().join(it));
     log.append(&[], b"a\nb\nc\n");
     printed(log.verb("snapshot", &[&before]), b"");
-    let names = Vec::from_iter(METADATA.into_iter().chain(["2026.index"]));
+    let names = Vec::from_iter(METADATA.into_iter().chain(["2026.index", "state.json.new"]));
     for name in &names {
         fs::write(log.dir.join(name), CONTENT).unwrap();
     }
@@ -74,6 +74,44 @@ fn commands_leave_the_files_beside_a_plain_log_alone(engine: &str) {
     }
     assert_eq!(log.all(&[]), b"a\nb\nc\n");
     assert!(!names.iter().any(|it| copy.join(it).exists()));
+}
+
+#[test]
+fn a_file_with_the_name_of_a_new_index_is_renamed() {
+    let directory = tempfile::tempdir().unwrap();
+    let names = ["1.index", "999999999.index"].map(|it| directory.path().join(it));
+    names.iter().for_each(|it| fs::write(it, CONTENT).unwrap());
+    let log = proglog::Log::open(&directory, proglog::Options::new()).unwrap();
+    log.redact(log.append("a").unwrap()).unwrap();
+    log.skip_to(proglog::Offset(1_000_000_000)).unwrap();
+    assert!(log.verify().unwrap().is_sound());
+    for name in names {
+        assert_kept(&name.with_extension("index.other-1"));
+    }
+}
+
+#[test]
+fn a_plain_logs_positions_that_were_cut_are_damage() {
+    let log = NewLog::new("native");
+    let (file, snapshot) = (log.path().join("lines"), log.path().join("snapshot"));
+    fs::write(&file, "a\n").unwrap();
+    printed(log.verb("append", &[&file, &"--resume"]), b"");
+    printed(log.verb("snapshot", &[&snapshot]), b"");
+    for bytes in [20, 3, 0] {
+        for directory in [&log.dir, &snapshot] {
+            let positions = fs::File::options()
+                .write(true)
+                .open(directory.join("positions.json"));
+            positions.unwrap().set_len(bytes).unwrap();
+        }
+        let restore = proglog("native", "restore", &[&snapshot, &"--dir", &log.dir]);
+        assert_eq!(failed(restore, b"").0, 1, "{bytes}");
+        assert_eq!(
+            failed(log.verb("verify", &[]), b"").0,
+            i32::from(bytes != 3),
+            "{bytes}"
+        );
+    }
 }
 
 fn a_server_refuses_a_directory_whose_files_it_would_replace(engine: &str) {

@@ -91,7 +91,11 @@ fn an_append_or_a_truncation_makes_a_snapshot_an_ordinary_log(engine: &str) {
 #[test]
 fn the_library_ends_a_snapshot_as_the_commands_do() {
     type Change = fn(&Log) -> proglog::Result<()>;
-    let changes: [(Change, bool); 6] = [
+    let changes: [(Change, bool); 7] = [
+        (
+            |log| log.compact(&proglog::Compaction::new()).map(drop),
+            true,
+        ),
         (|_| Ok(()), true),
         (|log| log.redact(Offset(5)).map(drop), true),
         (|log| log.append("g").map(drop), false),

@@ -399,7 +399,12 @@ fn a_snapshot_that_does_not_fit_beside_the_data_changes_nothing() {
     let (code, said) = site.run("restore", &[&snapshot, &"--dir", &site.dir]);
     assert!(code == 4 && said.contains("it needs 7"), "{said}");
     assert_eq!(stored(&site.dir, "a").len(), 28);
-    // This is what the error advises.
+    let (code, said) = site.run(
+        "restore",
+        &[&snapshot, &"--dir", &site.dir, &"--stream", &"a"],
+    );
+    assert!(code == 4 && !said.contains("deleting"), "{said}");
+    // This is what the first error advises.
     shell(&site, "rm -r data/*.store data/*.index data/streams");
     succeed(&site, "restore", &[&snapshot, &"--dir", &site.dir]);
     assert_eq!(stored(&site.dir, "a").len(), 28);

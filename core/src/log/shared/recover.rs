@@ -7,15 +7,16 @@ use super::{
     segments::UNSEALED_MAX,
 };
 use crate::{
-    Access, Backend, BackendFile, Error, Offset, Options, Report, Result,
+    Backend, Error, Offset, Options, Report, Result,
     error::BoxedError,
     file_names::{
-        cut_name, damaged_base, index_base, index_name, is_garbage, is_snapshot, may_be_index,
+        cut_name, damaged_base, index_base, index_name, is_garbage, is_snapshot,
         replacement_target, rewritten_to, store_base,
     },
     memory,
     segment::{
-        CompareAhead, Opened, Place, Segment, remove_files, settle_replacement, sync_directory,
+        CompareAhead, Opened, Place, Segment, is_own_index, remove_files, settle_replacement,
+        sync_directory,
     },
     storage::list_log,
 };
@@ -92,13 +93,6 @@ impl Listing {
     pub(crate) fn has_index(&self, base: Offset) -> bool {
         self.names.iter().any(|name| index_base(name) == Some(base))
     }
-}
-
-/// Tells an index without a store from another program's file with such a name.
-fn is_own_index<B: Backend>(backend: &B, name: &str) -> io::Result<bool> {
-    let mut start = [0; size_of::<u32>()];
-    backend.open(name, Access::Read)?.read_at(&mut start, 0)?;
-    Ok(may_be_index(&start))
 }
 
 /// Opens the segments in a directory for reading, while another process may be writing. Returns `None` if there are no

@@ -336,7 +336,7 @@ fn an_interrupted_restore_leaves_the_old_state_or_the_new_one_or_is_refused() {
                     None => refusals += 1,
                 }
                 simulation.restore_files(only).expect(&what);
-                if only.is_none() && matches!(fault, DiskFault::Crash) {
+                if only.is_none() {
                     // The journal had the newest records of `a` and `b`, and all of `d`.
                     let has_new = |it: &&Entry| {
                         let store = simulation.disk.read(&it.path().unwrap().join("0.store"));

@@ -17,7 +17,7 @@ use crate::{
     Error, ErrorKind, Result,
     limits::reserve,
     log::{JOURNAL_SIGN, Position, READERS_FILE},
-    metadata::{checkpoint, config::Config, manifest, seal, summary},
+    metadata::{checkpoint, config::Config, manifest, positions, seal, summary},
     streams::clock,
 };
 
@@ -60,7 +60,7 @@ pub(crate) fn is_index(disk: &dyn Disk, directory: &Path, name: &str) -> bool {
 }
 
 /// Returns whether a directory is a server's or a stream's, or a copy of one.
-fn is_of_server(directory: &Path) -> bool {
+pub(crate) fn is_of_server(directory: &Path) -> bool {
     let has = |name: &str| directory.join(name).exists();
     let is_in_streams = || {
         let parent = directory.canonicalize();
@@ -92,6 +92,10 @@ fn has_own_content(directory: &Path, name: &str) -> bool {
             CONFIG_FILE => parses::<Config>(&content),
             checkpoint::FILE => parses::<checkpoint::Checkpoint>(&content),
             READERS_FILE => parses::<BTreeMap<String, Position>>(&content),
+            // A plain log has this file too, and must be able to replace one that was cut or zeroed.
+            positions::FILE => {
+                content.starts_with(br#"{"files":["#) || content.iter().all(|&it| it == 0)
+            }
             _ => false,
         },
         // The caller meets the error too, and reports it.

@@ -125,6 +125,7 @@ impl Snapshot {
         let is_intact = |name: &str| match files::with(files::COPIED).find(|it| it.name == name) {
             Some(file) => {
                 (file.check)(&Home::on_disk(self.disk.clone(), path.clone()), name).is_ok()
+                    && !self.disk.foreign_files(&path).contains(&name)
             }
             None => self.disk.inspect_log(&path).is_ok_and(|it| {
                 it.next_offset().ok() >= listed.end && it.verify().is_ok_and(|it| it.is_sound())

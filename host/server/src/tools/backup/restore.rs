@@ -276,11 +276,12 @@ impl Restore<'_> {
         let streams = selection.streams.iter().map(PathBuf::as_path);
         let (mut logs, last) = (Vec::from_iter(streams), selection.logs.last());
         logs.extend(last.map(PathBuf::as_path));
+        let is_one_stream = selection.one.is_some();
+        let check_fit = |logs, place| check_fit(logs, place, is_one_stream);
         let check = || match staging.streams_elsewhere() {
             Some(elsewhere) => {
                 // The log at `/` comes last.
-                let (streams, root) =
-                    logs.split_at(logs.len() - usize::from(selection.one.is_none()));
+                let (streams, root) = logs.split_at(logs.len() - usize::from(!is_one_stream));
                 check_fit(streams, elsewhere).and_then(|()| check_fit(root, &staging.path))
             }
             None => check_fit(&logs, &staging.path),
@@ -601,11 +602,11 @@ fn verify(snapshot: &Path, logs: &[PathBuf], progress: &(dyn Fn(u64) + Sync)) ->
 }
 
 /// Fails unless copies of `logs` fit into `place`.
-fn check_fit(logs: &[&Path], place: &Path) -> Result<()> {
+fn check_fit(logs: &[&Path], place: &Path, is_one_stream: bool) -> Result<()> {
     let are_linked = logs.first().is_some_and(|it| can_link(&DISK, it, place));
     let needed = space_of(&DISK, logs.iter().copied(), are_linked);
     let free = DISK.space(place).free;
-    (free.covers(needed).then_some(())).ok_or_else(|| staging::no_room(needed, free))
+    (free.covers(needed).then_some(())).ok_or_else(|| staging::no_room(needed, free, is_one_stream))
 }
 
 /// The user and the group to which root gives the restored files.

@@ -96,11 +96,17 @@ fn begin_copy(staging: &Home) -> Result<Option<CopyOwner>> {
 }
 
 /// Returns the error for a snapshot whose copy does not fit.
-pub(super) fn no_room(needed: Space, free: Space) -> Error {
+pub(super) fn no_room(needed: Space, free: Space, is_one_stream: bool) -> Error {
+    let advice = match is_one_stream {
+        true => "make room on the disk",
+        false => {
+            "make room, restore to another disk, or first give up the present data by deleting the destination's .store \
+             and .index files and everything in its streams directory"
+        }
+    };
     let message = format!(
         "the snapshot does not fit beside the present data: it needs {} bytes and {} inodes, and there is room for {} \
-         and {}; nothing was restored; make room, restore to another disk, or first give up the present data by deleting \
-         the destination's .store and .index files and everything in its streams directory",
+         and {}; nothing was restored; {advice}",
         needed.bytes, needed.inodes, free.bytes, free.inodes
     );
     Error::new(ErrorKind::Io, message)

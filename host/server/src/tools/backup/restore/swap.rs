@@ -26,11 +26,11 @@ use super::{
     staging::{SINGLE_STREAM, is_restored},
 };
 use crate::{
-    Home, Result,
+    Error, Home, Result,
     log::{Lives, Unreadable},
     metadata::{
         config::{Config, home_of},
-        manifest, seal,
+        manifest, positions, seal,
     },
     storage::{
         directory::{Entry, ServerDirectory, is_own, vacate},
@@ -62,7 +62,7 @@ pub(crate) fn replace_all(
     let mut removed = BTreeSet::new();
     if strays_in_mark(server)?.is_none() {
         if server.mark()?.is_none() {
-            empty_journal_if_possible(server)?;
+            empty_journal(server)?;
         }
         server.set_mark(KEEPING_MARK)?;
         removed = keep_streams(server, streams)?;
@@ -136,17 +136,22 @@ fn now_ms() -> u64 {
     proglog::Clock::default().now_ms().unwrap_or_default()
 }
 
-/// Gives the streams their newest records, so that they are kept whole. A damaged server must be restored all the same.
-fn empty_journal_if_possible(server: &Home) -> Result<()> {
+/// Gives the streams their newest records, so that they are kept whole. Gives up only what cannot be read.
+fn empty_journal(server: &Home) -> Result<()> {
     let (disk, path) = place(server)?;
     let journal = path.join(STREAMS).join(proglog::JournalOwner::DIRECTORY);
-    if disk.identity(&journal).is_some()
-        && let Err(error) =
-            Standalone::empty_journal(server.clone(), Options::new(), Unreadable::GiveUp)
-    {
-        tracing::warn!("the replaced streams are kept without their newest records: {error}");
+    if disk.identity(&journal).is_none() {
+        return Ok(());
     }
-    Ok(())
+    let emptied = Standalone::empty_journal(server.clone(), Options::new(), Unreadable::GiveUp);
+    emptied.map(drop).map_err(|error| {
+        let message = format!(
+            "{error}; nothing was restored, because the present streams could not be kept with their newest records; \
+             remove the cause, or give those records up by deleting {}",
+            journal.display()
+        );
+        Error::new(error.kind(), message)
+    })
 }
 
 /// Durably renames the server's streams like deleted ones, and returns their directory names.
@@ -286,10 +291,17 @@ fn replaced_files(disk: &dyn Disk, server: &Path) -> Result<Vec<String>> {
         .names(server)
         .map_err(|it| failed("read", server, &it))?;
     let others = disk.foreign_files(server);
+    let is_of_server = foreign::is_of_server(server) || disk.metadata(server).is_none();
+    // Beside a plain log, only a follower's positions are written under a temporary name.
+    let is_other_temporary = |name: &str| {
+        name.strip_suffix(".new")
+            .is_some_and(|it| !is_of_server && it != positions::FILE)
+    };
     // The simulator's names of directories end with a slash.
     names.retain(|it| {
         is_replaced(it.trim_end_matches('/'))
             && !others.contains(&&**it)
+            && !is_other_temporary(it)
             && !foreign::is_index(disk, server, it)
     });
     // A damaged file must go before those that show whose it is, in case the removal is interrupted.

@@ -12,7 +12,7 @@ use proglog::{
     FsBackend,
     system::{MOVES_OPEN_FILES, entry_path},
 };
-use proglog_engine::home::STREAMS;
+use proglog_engine::home::{CONFIG_FILE, STREAMS};
 use tar::{Archive, Entry, EntryType};
 
 use super::staging::no_room;
@@ -46,11 +46,12 @@ pub(super) fn unpack(
         bytes: BufReader::new(input),
         allowed: &allowed,
     });
-    let (mut needed, mut room) = (LEFT_FREE, None);
+    let (mut needed, mut room, mut is_one_stream) = (LEFT_FREE, None, only.is_some());
     for entry in archive.entries().map_err(unreadable)? {
         let mut entry = entry.map_err(unreadable)?;
         allowed.set(u64::MAX);
         let name = inside(&entry.path().map_err(unreadable)?)?;
+        is_one_stream |= name == Path::new(CONFIG_FILE);
         let stream = name
             .strip_prefix(STREAMS)
             .ok()
@@ -80,7 +81,7 @@ pub(super) fn unpack(
         allowed.set(HEADER_BYTES_MAX);
     }
     if let Some(room) = room {
-        return Err(no_room(needed, room));
+        return Err(no_room(needed, room, is_one_stream));
     }
     // The end mark has a second block of zeros. Read any padding too, so that the sender does not fail.
     let (mut rest, mut end) = (
