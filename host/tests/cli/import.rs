@@ -559,8 +559,13 @@ fn a_later_export_in_one_input_does_not_lower_a_producers_sequence() {
     for format in ["--format=ndjson", "--format=binary"] {
         let all = NewLog::new("native");
         let exports = [&newer, &older].map(|it| run(it.verb("export", &[&format]), b"").stdout);
+        let empty = run(newer.verb("export", &[&format, &"--from=1"]), b"").stdout;
         let import = all.verb("import", &[&"--renumber", &format]);
-        assert!(run(import, &exports.concat()).status.success());
+        assert!(
+            run(import, &[empty, exports.concat()].concat())
+                .status
+                .success()
+        );
         append(&all, "1", b"b\n");
         assert_eq!(all.all(&[]), b"b\na\n");
     }

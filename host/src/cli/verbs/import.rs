@@ -18,7 +18,7 @@ use self::{
     state::{Importer, Summary},
 };
 use crate::cli::{
-    exchange::{CopiedRecord, Decoder, Item, Rejection, continues_batch, is_whole_batch},
+    exchange::{CopiedRecord, Decoder, Format, Item, Rejection, continues_batch, is_whole_batch},
     failure::{Done, Failure},
     input::{Input, Piece},
     offsets::Stretch,
@@ -157,9 +157,12 @@ impl Importer<'_> {
             *missing = missing.saturating_sub(end.since(first));
             self.unfinished.take_if(|it| it.0 == 0);
             return self.take_renumbered(item);
-        } else if self.import.renumber && self.declared_end == Offset(0) && first < self.read_to {
+        } else if self.import.renumber
+            && (self.import.format == Format::Binary || self.declared_end == Offset(0))
+            && first < self.read_to
+        {
             // A binary export declares no end, so only its offsets show where the next one begins.
-            self.read_to = Offset(0);
+            (self.read_to, self.declared_end) = (Offset(0), Offset(0));
             self.forget_sequences();
         }
         let missing = self.read_to..first.min(self.declared_end);
