@@ -66,7 +66,10 @@ fn is_checkpointed(log: &Path, journal: &Path) -> Option<bool> {
         }
     }
     // A checkpoint lists the streams that it could not write, as a JSON array.
-    let carried = fs::read_to_string(journal.join("carried.json")).unwrap_or_default();
+    let carried = match fs::read_to_string(journal.join("carried.json")) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => String::new(),
+        read => read.ok()?,
+    };
     let is_listed = json_strings(&carried).any(|name| stream.matches(name.as_bytes()));
     Some(!is_listed)
 }

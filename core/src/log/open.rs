@@ -63,7 +63,7 @@ impl Log<FsBackend> {
     ///
     /// Every record that is returned was in the log at some time, exactly as it was appended. The records of one
     /// [`Log::read_batch`] were in the log at the same time. A [`Log::scan`] may continue in a later state of the log
-    /// than it began in, but never in an earlier one. It fails if records that it has returned were replaced.
+    /// than it began in, but never in an earlier one. It fails rather than mix truncated records with new ones.
     ///
     /// If the writer is truncating or resetting the log during the call, the opened log may still have a prefix of the
     /// records that are being removed. It may also be empty, with a next offset that is not the final one yet. If a

@@ -30,8 +30,8 @@ impl<B: Backend> Log<B> {
     ///
     /// A range without a start, such as `..`, covers whichever records the log still has. With a start, the scan returns
     /// [`Error::OffsetOutOfRange`] when it reaches a record that was removed from the beginning of the log, before or
-    /// during the scan. Any scan returns [`Error::Truncated`] if records that it has returned were truncated, and new
-    /// ones have taken offsets in its range.
+    /// during the scan. A scan returns [`Error::Truncated`] rather than mix records that were truncated with new ones.
+    /// On a read-only log, the offset in that error can be too low.
     ///
     /// For a damaged record the iterator returns an `Err`, and then continues after it. Any other error ends the scan.
     ///

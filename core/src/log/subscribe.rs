@@ -14,7 +14,9 @@ use super::{
 };
 #[cfg(not(target_family = "wasm"))]
 use crate::sync::Instant;
-use crate::{Backend, DefaultBackend, Error, Frame, Log, Offset, Record, Result};
+use crate::{
+    Backend, DefaultBackend, Error, Frame, Log, Offset, Record, Result, error::BoxedError,
+};
 
 /// The number of bytes that a subscription reads at a time if the segment is not mapped into memory.
 const READ_BYTES: usize = 256 << 10;
@@ -104,6 +106,8 @@ pub struct Subscription<B: Backend = DefaultBackend> {
     truncation: Arc<Truncation>,
     /// Only for a read-only log, which does not learn of every truncation.
     history: Option<ReadHistory>,
+    /// The error of the poll that was to find the first offset. It is the next result.
+    failed_start: Option<BoxedError>,
     ended: bool,
     #[cfg(not(target_family = "wasm"))]
     pace: Pace,
@@ -160,6 +164,7 @@ impl<B: Backend> Log<B> {
             chunk: None,
             truncation: self.shared.status.watch_truncations(),
             history: None,
+            failed_start: None,
             ended: false,
             #[cfg(not(target_family = "wasm"))]
             pace: Pace::default(),
@@ -211,9 +216,10 @@ impl<B: Backend> Subscription<B> {
     fn note_start(&mut self) {
         let shared = &*self.shared;
         let end = || shared.segments.list().next_offset();
-        if self.next > end() && shared.status.is_read_only() {
-            // If this fails, the end stays, and the subscription reports it.
-            let _ = shared.reader.poll();
+        let must_poll = self.next > end() && shared.status.is_read_only();
+        self.failed_start = must_poll.then(|| shared.reader.poll().err()).flatten();
+        if self.failed_start.is_some() {
+            return;
         }
         if let Some(history) = &mut self.history {
             // With fewer checksums, a truncation is only reported too low.
@@ -245,6 +251,9 @@ impl<B: Backend> Subscription<B> {
             return Ok(Next::Ended);
         }
         if let Err(e) = self.shared.status.check_owner() {
+            return self.end_with(e.into());
+        }
+        if let Some(e) = self.failed_start.take() {
             return self.end_with(e.into());
         }
         if let Some(chunk) = &mut self.chunk {

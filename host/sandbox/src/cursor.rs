@@ -75,6 +75,15 @@ pub(super) fn history_of(log: &WasmLog) -> Option<ReadHistory> {
     (log.mode == Mode::Read).then(ReadHistory::default)
 }
 
+/// Limits how often a read is repeated after a truncation, because a faulty guest might always report one.
+pub(super) fn check_attempt(attempt: u32) -> Result<()> {
+    const ATTEMPTS_MAX: u32 = 1000;
+    let message = "the log was truncated during every attempt to read it; try again";
+    (attempt < ATTEMPTS_MAX)
+        .then_some(())
+        .ok_or_else(|| crate::Error::new(crate::ErrorKind::Io, message))
+}
+
 impl<L: Deref<Target = WasmLog>> Cursor<L> {
     pub(super) fn new(log: L, next: Offset) -> Self {
         let (mut closed, mut truncations) = (Arc::default(), Arc::default());

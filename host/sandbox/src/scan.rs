@@ -8,7 +8,7 @@ use proglog::{
 
 use super::{
     WasmLog,
-    cursor::{Cursor, history_of},
+    cursor::{Cursor, check_attempt, history_of},
     guest::{Fault, Guest},
 };
 use crate::{Engine, ErrorKind, Result};
@@ -54,7 +54,10 @@ impl<'a> WasmScan<'a> {
     ) -> Result<()> {
         self.note_consumed();
         let offset = self.cursor.offset();
+        let mut attempt = 0;
         loop {
+            check_attempt(attempt)?;
+            attempt += 1;
             let (history, passed, mut replaced) = (&mut self.history, self.returned_to, None);
             let filled = self.cursor.fill(|guest, next, bytes| {
                 let read = |guest: &mut Guest| read(guest, next, bytes);
@@ -72,7 +75,10 @@ impl<'a> WasmScan<'a> {
     /// Reads one record without moving the cursor. Has the errors of [`WasmScan::fill`].
     pub(super) fn read_alone(&mut self, offset: Offset, end: Offset) -> Result<Record> {
         self.note_consumed();
+        let mut attempt = 0;
         loop {
+            check_attempt(attempt)?;
+            attempt += 1;
             let (log, passed, mut replaced) = (*self.cursor.log(), self.returned_to, None);
             let read = match &mut self.history {
                 None => log.read(offset),

@@ -12,10 +12,10 @@ use proglog::{Next, Offset, Record, embed::ReadHistory};
 
 use super::{
     WasmLog,
-    cursor::{Cursor, history_of},
+    cursor::{Cursor, check_attempt, history_of},
     guest::{Fault, Guest},
 };
-use crate::{Engine, ErrorKind, Mode, Result, Subscription};
+use crate::{Engine, Error, ErrorKind, Mode, Result, Subscription};
 
 /// Minimum and maximum time between two polls, as for a [`proglog::Subscription`].
 const WAIT_MIN: Duration = Duration::from_millis(1);
@@ -26,6 +26,8 @@ pub(super) struct WasmSubscription<L> {
     pub(super) log: L,
     cursor: Cursor<L>,
     history: Option<ReadHistory>,
+    /// The error of the poll that was to find the first offset. It is the next result.
+    failed_start: Option<Error>,
     ended: bool,
     /// When a poll last found a record. The polling interval grows with the time since then.
     found: Instant,
@@ -38,6 +40,7 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
         let mut subscription = Self {
             cursor: Cursor::new(log.clone(), from),
             history: history_of(&log),
+            failed_start: None,
             ended: (log.inner.log()).is_err_and(|e| e.kind() == ErrorKind::Closed),
             found: now,
             due: now,
@@ -51,10 +54,13 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
     fn note_start(&mut self) {
         let (log, from) = (&*self.log, self.cursor.offset());
         let is_past_end = || log.call(Guest::end).is_ok_and(|end| from > end);
+        self.failed_start = None;
         if log.mode == Mode::Read && is_past_end() {
-            // If this fails, the end stays, and the subscription reports it.
             let _wakes = proglog::embed::Postponed::begin();
-            let _ = log.refresh();
+            self.failed_start = log.refresh().err();
+            if self.failed_start.is_some() {
+                return;
+            }
         }
         // The next read reports a failure. With fewer checksums, a truncation is only reported too low.
         let _ = log.call(|guest| {
@@ -89,10 +95,12 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
 
     fn next_from_log(&mut self) -> Result<Next> {
         self.log.inner.check_owner()?;
+        self.failed_start.take().map_or(Ok(()), Err)?;
         let offset = self.cursor.offset();
         // Ask before the read. If the log had ended by then, the read finds its last records.
         let has_ended = self.log.has_ended();
-        loop {
+        for attempt in 0.. {
+            check_attempt(attempt)?;
             let (log, history, mut replaced) = (&*self.log, &mut self.history, None);
             let read = self.cursor.fill(|guest, next, bytes| {
                 let read = read_on(log, guest, next, bytes);

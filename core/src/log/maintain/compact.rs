@@ -309,6 +309,8 @@ impl<B: Backend> Log<B> {
                             marks.damaged.insert(at, segment);
                         }
                     }
+                    // The caller learns of the truncation too, and leaves the segments alone.
+                    Err(Error::Truncated { .. }) => return Ok(()),
                     Err(e) => return Err(e.into()),
                 }
                 if step.is_full_after(bytes as u64) {

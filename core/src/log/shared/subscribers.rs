@@ -116,6 +116,9 @@ impl Subscribers {
         let mut truncations = lock(&self.truncations);
         if truncations.len() == truncations.capacity() {
             truncations.retain(|other| other.strong_count() > 0);
+            // Leave as many free places, so that not every scan repeats this.
+            let count = truncations.len();
+            truncations.reserve(count);
         }
         truncations.push(Arc::downgrade(&truncation));
         truncation
