@@ -52,6 +52,13 @@ pub(crate) async fn may_be_set_aside<B: Backend>(backend: &B, record: &Record) -
     let Ok(names) = list_log(backend) else {
         return true;
     };
+    // A restore that was killed leaves its copy in this directory, which no listing shows.
+    if cfg!(not(target_os = "unknown"))
+        && (backend.open("streams.restoring", crate::Access::Read))
+            .is_err_and(|e| e.kind() == std::io::ErrorKind::InvalidInput)
+    {
+        return true;
+    }
     for name in &names {
         // A summary may hold the record's data in any form.
         if name.starts_with("summary.damaged-")

@@ -344,7 +344,17 @@ impl Engine for RemoteLog {
     fn enforce_retention_with(&self, retention: &Retention, now_ms: Option<u64>) -> Result<()> {
         match (retention.age_max, retention.bytes_max, now_ms) {
             (Some(age), None, None) => {
-                self.truncate(&format!("?retain_seconds={}", seconds_at_least(age)))
+                let truncated =
+                    self.truncate(&format!("?retain_seconds={}", seconds_at_least(age)));
+                truncated.map_err(|error| match error.kind() {
+                    ErrorKind::InvalidArgument => {
+                        let message = format!(
+                            "{error}; if the server is older than this program, upgrade it"
+                        );
+                        Error::new(error.kind(), message)
+                    }
+                    _ => error,
+                })
             }
             _ => Err(needs_directory()),
         }

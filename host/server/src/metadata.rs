@@ -22,9 +22,9 @@ pub use crate::tools::verify::{
 };
 #[doc(hidden)]
 pub use crate::tools::verify::{
-    accept_losses, check_servable, has_file, has_streams, is_foreign_index, missing_from_server,
-    missing_from_snapshot, stray_warnings, unlisted_in_snapshot, with_manifest,
-    written_directories,
+    accept_losses, check_servable, check_writable, has_file, has_streams, is_foreign_index,
+    missing_from_server, missing_from_snapshot, stray_warnings, unlisted_in_snapshot,
+    with_manifest, written_directories,
 };
 #[doc(hidden)]
 pub use crate::{

@@ -304,6 +304,23 @@ fn a_server_removes_what_a_killed_restore_has_unpacked() {
 }
 
 #[test]
+fn a_redaction_removes_or_reports_what_a_killed_restore_has_unpacked() {
+    let mut site = Site::new("native", &[]);
+    site.create("a", &[], "1");
+    site.stop();
+    let unpacked = site.dir.join("streams.restoring");
+    fs::create_dir(&unpacked).unwrap();
+    let log = Log::open(&site.dir, Options::new()).unwrap();
+    assert!(log.redact(log.append("secret").unwrap()).unwrap());
+    log.append("secret").and_then(|_| log.close()).unwrap();
+    for (log, offset) in [(&site.dir, "1"), (&site.file("a", ""), "0")] {
+        fs::create_dir_all(&unpacked).unwrap();
+        assert_eq!(site.run("redact", &[log, &offset]).0, 0);
+        assert!(!unpacked.exists());
+    }
+}
+
+#[test]
 fn no_server_starts_empty_after_a_killed_restore() {
     let volume = tempfile::tempdir().unwrap();
     fs::create_dir(volume.path().join("streams.restoring")).unwrap();

@@ -91,6 +91,16 @@ fn a_file_with_the_name_of_a_new_index_is_renamed() {
 }
 
 #[test]
+fn an_append_refuses_a_file_that_is_only_named_like_a_store() {
+    let log = NewLog::new("native");
+    fs::create_dir(&log.dir).unwrap();
+    fs::write(log.dir.join("1.store"), CONTENT).unwrap();
+    let (code, said) = failed(log.verb("append", &[]), b"a\n");
+    assert!(code == 2 && said.contains("1.store"), "{said}");
+    assert_kept(&log.dir.join("1.store"));
+}
+
+#[test]
 fn a_plain_logs_positions_that_were_cut_are_damage() {
     let log = NewLog::new("native");
     let (file, snapshot) = (log.path().join("lines"), log.path().join("snapshot"));
@@ -120,7 +130,11 @@ fn a_server_refuses_a_directory_whose_files_it_would_replace(engine: &str) {
     site.stop();
     let snapshot = site.beside("snapshot");
     assert_eq!(site.run("snapshot", &[&site.dir, &snapshot]).0, 0);
-    for (number, name) in METADATA.into_iter().chain(["0.index"]).enumerate() {
+    for (number, name) in METADATA
+        .into_iter()
+        .chain(["0.index", "7.store", "0.store"])
+        .enumerate()
+    {
         let log = NewLog::new(engine);
         match number % 2 == 0 {
             true => drop(log.append(&[], b"a\n")),

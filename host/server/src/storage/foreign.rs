@@ -3,7 +3,11 @@
 //! In the directory of a server or a stream, all metadata names are proglog's, so a wrong content is damage. Beside a plain
 //! log, or in a directory without a log, the content decides. No command may read, replace or delete a foreign file.
 
-use std::{collections::BTreeMap, fs, io, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::Path,
+};
 
 use proglog::format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name, may_be_index};
 use proglog_engine::home::STREAMS;
@@ -57,6 +61,28 @@ pub(crate) fn is_index(disk: &dyn Disk, directory: &Path, name: &str) -> bool {
             && (disk.read_start(&directory.join(name), size_of::<u32>()))
                 .is_ok_and(|it| !may_be_index(&it))
     })
+}
+
+/// Fails if a file is named like a store, but has no index and does not begin like a store. A writer would take it for a
+/// damaged segment, and cut it off.
+pub(crate) fn require_no_store(disk: &dyn Disk, directory: &Path) -> Result<()> {
+    // Ignore errors: opening the log reports them.
+    let names = BTreeSet::from_iter(disk.names(directory).unwrap_or_default());
+    let is_foreign = |name: &&String| {
+        base_in_name(name, STORE_SUFFIX).is_some_and(|base| {
+            // The first four bytes of a frame's length are zeros.
+            let start = || disk.read_start(&directory.join(name), size_of::<u32>());
+            !names.contains(&format!("{base}{INDEX_SUFFIX}"))
+                && start().is_ok_and(|it| it.iter().any(|&byte| byte != 0))
+        })
+    };
+    match Vec::from_iter(names.iter().filter(is_foreign).map(String::as_str)) {
+        stores if stores.is_empty() || is_of_server(directory) => Ok(()),
+        stores => require_none(directory, &stores).map_err(|error| {
+            let message = format!("{error}; if it is a damaged store, run `proglog repair`");
+            Error::new(error.kind(), message)
+        }),
+    }
 }
 
 /// Returns whether a directory is a server's or a stream's, or a copy of one.

@@ -202,6 +202,12 @@ pub fn check_servable(directory: &Path) -> Result<()> {
     foreign::require_none(directory, &foreign::metadata_files(directory))
 }
 
+/// Fails if a directory has another program's file that a writer would take for a store.
+#[doc(hidden)]
+pub fn check_writable(directory: &Path) -> Result<()> {
+    foreign::require_no_store(&DISK, directory)
+}
+
 /// Returns whether a file is named like an index, but has no store and belongs to another program.
 #[doc(hidden)]
 pub fn is_foreign_index(directory: &Path, name: &str) -> bool {

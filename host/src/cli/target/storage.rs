@@ -110,10 +110,15 @@ impl Storage {
     ) -> Result<Box<dyn Engine>> {
         let existing = self.directory().filter(|it| it.exists());
         existing.map(require_directory).transpose()?;
+        (existing.map(metadata::check_writable).transpose()).map_err(Failure::of_options)?;
         let without_store = existing.map(indexes_without_store).unwrap_or_default();
         let log = home.open_telling(Mode::Write, options, tell);
         let log = log.map_err(Failure::of_options)?;
         self.directory().inspect(|it| metadata::mark_changed(it));
+        // A redaction would not reach that copy.
+        if let Some(Err(error)) = self.directory().map(remove_unpacked) {
+            note(&error.to_string());
+        }
         for base in without_store {
             note(&format!(
                 "removed {base}.index, because there is no {base}.store; if the store was lost, its records are missing"
@@ -585,9 +590,6 @@ impl EngineArgs {
             Err(failure) if storage.cluster.is_none() => Err(failure.with_owner_advice(path)),
             opened => opened,
         }?;
-        if let Some(Err(error)) = storage.directory().map(remove_unpacked) {
-            note(&error.to_string());
-        }
         Ok((log, home))
     }
 }

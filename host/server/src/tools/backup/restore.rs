@@ -175,6 +175,7 @@ impl Restore<'_> {
         check_not_among_streams(self.server)?;
         self.destination().check_format()?;
         remove_lone_marker(self.server);
+        foreign::require_no_store(&DISK, self.server)?;
         let names = DISK.names(self.server).unwrap_or_default();
         let has = |file| names.iter().any(|it| it == file);
         let is_ours = has(clock::FILE)
@@ -313,7 +314,7 @@ impl Restore<'_> {
             None => {
                 let names = file_names(&selection.streams);
                 let removed = swap::replace_all(&staged, &names, &to)?;
-                warn_of_removed(from, &(&removed - &names), selection.is_whole);
+                warn_of_removed(&(&removed - &names), selection.is_whole);
             }
         }
         let stream = selection.one.map(|it| it.1.name);
@@ -406,7 +407,7 @@ fn check_whole(snapshot: &Home, stream: Option<&str>, may_be_incomplete: bool) -
 }
 
 /// Names the server's streams that the snapshot does not have, by their `directories`.
-fn warn_of_removed(snapshot: &Home, directories: &BTreeSet<String>, is_whole: bool) {
+fn warn_of_removed(directories: &BTreeSet<String>, is_whole: bool) {
     if !directories.is_empty() {
         let name = |it: &String| format!("{:?}", percent_decode_str(it).decode_utf8_lossy());
         let names = lost::enumerate(directories.iter().map(name));
@@ -416,7 +417,7 @@ fn warn_of_removed(snapshot: &Home, directories: &BTreeSet<String>, is_whole: bo
             ", which may be incomplete"
         };
         tracing::warn!(
-            "removed the streams that are not in {snapshot}{doubt}: {names}; `proglog undelete` brings them back"
+            "removed the streams that are not in the snapshot{doubt}: {names}; `proglog undelete` brings them back"
         );
     }
 }

@@ -21,6 +21,7 @@ use crate::{
         config::{Expiry, StreamRetention, home_of, is_reserved},
         manifest, summary,
     },
+    remove_unpacked,
     storage::{
         files::CATALOG_FILE,
         home::{directory_name, disk::Guard, is_hashed, until_won},
@@ -66,6 +67,8 @@ impl DirectStreams {
             lock = Some(disk.lock_directory(path).map_err(in_use)?);
             is_copy = path.join(STREAMS).exists() && !path.join(CATALOG_FILE).exists();
             if mode == Mode::Write {
+                // A redaction would not reach that copy.
+                remove_unpacked(path)?;
                 snapshot = manifest::Relisting::begin(&server)?;
                 open_directory(server.clone())?
             } else {
