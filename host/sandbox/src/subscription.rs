@@ -122,7 +122,8 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
                 if let Some(history) = &mut self.history {
                     history.note_without_record(offset..self.cursor.offset());
                 }
-                break read?;
+                read?;
+                break;
             };
             self.cursor.seek(offset);
             if next < offset {

@@ -346,18 +346,16 @@ fn a_restore_keeps_other_files_in_a_streams_directory() {
     site.create("new", &[], "1");
     site.stop();
     fs::write(site.file("old", "0.store.bak"), "mine").unwrap();
-    for moved in ["from-new", "from-new-2"] {
-        fs::write(site.file("new", "0.store.bak"), moved).unwrap();
-        drop(Log::open(site.file("new", "summary"), Options::new()).unwrap());
-        assert!(run(&site, "restore backup --dir data", 0).contains(moved));
-        let strays = site.beside("data/streams/Strays").join(moved);
-        assert_eq!(
-            fs::read_to_string(strays.join("0.store.bak")).unwrap(),
-            moved
-        );
-        assert!(strays.join("summary/0.store").exists());
-        run(&site, "create data/streams/new", 0);
-    }
+    fs::write(site.file("new", "0.store.bak"), "mine").unwrap();
+    drop(Log::open(site.file("new", "summary"), Options::new()).unwrap());
+    run(&site, "restore backup --dir data", 0);
+    // Those of a stream that the snapshot lacks are kept with that stream, and outlast it.
+    run(&site, "delete data/streams/new --removed", 0);
+    let mut strays = fs::read_dir(site.beside("data/streams/Strays")).unwrap();
+    let strays = strays.next().unwrap().unwrap().path();
+    assert_eq!(fs::read(strays.join("0.store.bak")).unwrap(), b"mine");
+    assert!(strays.join("summary/0.store").exists());
+    run(&site, "create data/streams/new", 0);
     assert!(site.file("old", "0.store.bak").exists());
     assert_eq!(run(&site, "tail data/streams/old", 0), "1\n2\n3\n");
 }

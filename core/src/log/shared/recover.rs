@@ -10,8 +10,8 @@ use crate::{
     Backend, Error, Offset, Options, Report, Result,
     error::BoxedError,
     file_names::{
-        cut_name, damaged_base, index_base, index_name, is_garbage, is_snapshot,
-        replacement_target, rewritten_to, store_base,
+        cut_name, damaged_base, index_base, is_garbage, is_snapshot, replacement_target,
+        rewritten_to, store_base,
     },
     memory,
     segment::{
@@ -191,12 +191,6 @@ fn open_listed<B: Backend>(
     sealed.extend_from_slice(&listed.bases);
     let Some(last) = sealed.pop() else {
         let first = options.initial_offset;
-        let index = index_name(first);
-        if names.contains(&index) && matches!(is_own_index(backend, &index), Ok(false)) {
-            let why = "it is not an index, but a new log needs its name; move it away";
-            let error = io::Error::new(io::ErrorKind::AlreadyExists, why);
-            return Err(Error::io("replace", index, error));
-        }
         let active = Segment::create(backend, first, options)?;
         sync_directory(backend)?;
         // Remove leftovers only now that the store exists. Until then, the index left by an interrupted reset signals

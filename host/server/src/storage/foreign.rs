@@ -64,22 +64,27 @@ pub(crate) fn is_index(disk: &dyn Disk, directory: &Path, name: &str) -> bool {
 }
 
 /// Fails if a file is named like a store, but has no index and does not begin like a store. A writer would take it for a
-/// damaged segment, and cut it off.
+/// damaged segment, and cut it off. Also fails if a new log would have to rename a file `0.index`.
 pub(crate) fn require_no_store(disk: &dyn Disk, directory: &Path) -> Result<()> {
     // Ignore errors: opening the log reports them.
     let names = BTreeSet::from_iter(disk.names(directory).unwrap_or_default());
     let is_foreign = |name: &&String| {
-        base_in_name(name, STORE_SUFFIX).is_some_and(|base| {
-            // The first four bytes of a frame's length are zeros.
-            let start = || disk.read_start(&directory.join(name), size_of::<u32>());
-            !names.contains(&format!("{base}{INDEX_SUFFIX}"))
-                && start().is_ok_and(|it| it.iter().any(|&byte| byte != 0))
-        })
+        let is_in_the_way = || {
+            !names.iter().any(|it| it.ends_with(STORE_SUFFIX)) && is_index(disk, directory, name)
+        };
+        *name == "0.index" && is_in_the_way()
+            || base_in_name(name, STORE_SUFFIX).is_some_and(|base| {
+                // The first four bytes of a frame's length are zeros.
+                let start = || disk.read_start(&directory.join(name), size_of::<u32>());
+                !names.contains(&format!("{base}{INDEX_SUFFIX}"))
+                    && start().is_ok_and(|it| it.iter().any(|&byte| byte != 0))
+            })
     };
     match Vec::from_iter(names.iter().filter(is_foreign).map(String::as_str)) {
         stores if stores.is_empty() || is_of_server(directory) => Ok(()),
         stores => require_none(directory, &stores).map_err(|error| {
-            let message = format!("{error}; if it is a damaged store, run `proglog repair`");
+            let message =
+                format!("{error}; if it is a damaged file of the log, run `proglog repair`");
             Error::new(error.kind(), message)
         }),
     }
