@@ -59,7 +59,7 @@ test("a scan does not mix truncated records with their successors", async (t) =>
     const log = await Log.open(join(scratch.path, `mixed from ${from}`), { lock: false });
     t.after(() => log.close());
     await log.appendBatch(["a", "b", "c"]);
-    const scan = log.scan({ from });
+    const scan = log.scan(from === undefined ? {} : { from });
     for (let count = 0; count < 3; count++) await scan.next();
     await log.truncateAfter(0n);
     await log.appendBatch(["X", "Y", "Z"]);

@@ -63,7 +63,7 @@ use self::{
     scheduler::Scheduler,
     segments::{SegmentList, Segments},
     status::Status,
-    subscribers::{Postponed, Subscribers},
+    subscribers::Postponed,
     truncator::Truncator,
     writer::{Writer, WriterState},
 };
@@ -97,7 +97,6 @@ pub(super) struct Shared<B: Backend> {
     /// Dropped after all files, because Windows can remove the directory only then.
     pub(super) directory: Arc<Directory<B>>,
     pub(super) status: Arc<Status>,
-    pub(super) subscribers: Arc<Subscribers>,
 }
 
 impl<B: Backend> Shared<B> {
@@ -164,7 +163,6 @@ impl<B: Backend> Shared<B> {
                 &commit,
             ),
             rewriter: Rewriter::new(&truncator, &outbox),
-            subscribers: Arc::clone(status.subscribers()),
             #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
             space,
             scheduler,

@@ -106,8 +106,8 @@ pub struct Subscription<B: Backend = DefaultBackend> {
     truncation: Arc<Truncation>,
     /// Only for a read-only log, which does not learn of every truncation.
     history: Option<ReadHistory>,
-    /// The error of the poll that was to find the first offset. It is the next result.
-    failed_start: Option<BoxedError>,
+    /// Whether the poll that was to find the first offset has failed, so that the next read must repeat it.
+    has_failed_start: bool,
     ended: bool,
     #[cfg(not(target_family = "wasm"))]
     pace: Pace,
@@ -149,7 +149,7 @@ impl<B: Backend> Log<B> {
     pub fn subscribe(&self, from: Offset) -> Subscription<B> {
         let mut subscription = self.resubscribe(from);
         subscription.history = history_of(&self.shared);
-        subscription.note_start();
+        subscription.has_failed_start = subscription.note_start().is_err();
         subscription
     }
 
@@ -164,7 +164,7 @@ impl<B: Backend> Log<B> {
             chunk: None,
             truncation: self.shared.status.watch_truncations(),
             history: None,
-            failed_start: None,
+            has_failed_start: false,
             ended: false,
             #[cfg(not(target_family = "wasm"))]
             pace: Pace::default(),
@@ -209,17 +209,15 @@ impl<B: Backend> Subscription<B> {
         }
         self.next = to;
         self.ended = false;
-        self.note_start();
+        self.has_failed_start = self.note_start().is_err();
     }
 
     /// Checks that the log has the offsets below the next one, which count as passed, and remembers their records.
-    fn note_start(&mut self) {
+    fn note_start(&mut self) -> Result<(), BoxedError> {
         let shared = &*self.shared;
         let end = || shared.segments.list().next_offset();
-        let must_poll = self.next > end() && shared.status.is_read_only();
-        self.failed_start = must_poll.then(|| shared.reader.poll().err()).flatten();
-        if self.failed_start.is_some() {
-            return;
+        if self.next > end() && shared.status.is_read_only() {
+            shared.reader.poll()?;
         }
         if let Some(history) = &mut self.history {
             // With fewer checksums, a truncation is only reported too low.
@@ -229,6 +227,7 @@ impl<B: Backend> Subscription<B> {
         if self.next > end {
             self.truncation.note(end);
         }
+        Ok(())
     }
 
     #[inline]
@@ -253,7 +252,9 @@ impl<B: Backend> Subscription<B> {
         if let Err(e) = self.shared.status.check_owner() {
             return self.end_with(e.into());
         }
-        if let Some(e) = self.failed_start.take() {
+        if std::mem::take(&mut self.has_failed_start)
+            && let Err(e) = self.note_start()
+        {
             return self.end_with(e.into());
         }
         if let Some(chunk) = &mut self.chunk {
@@ -418,7 +419,10 @@ impl<B: Backend> Subscription<B> {
                 return self.try_next();
             }
             let sleeper = Sleeper::new();
-            let waiting = Waiting::begin(&self.shared.subscribers, Arc::clone(&sleeper).into());
+            let waiting = Waiting::begin(
+                self.shared.status.subscribers(),
+                Arc::clone(&sleeper).into(),
+            );
             let mut found = self.try_next();
             if matches!(found, Ok(Next::NotYet)) {
                 sleeper.sleep(deadline.into_iter().chain(due).min());
@@ -643,7 +647,7 @@ mod stream {
                             // Check again after registering the waker, because a record may have come in the meantime.
                             _ => {
                                 this.waiting = Some(Waiting::begin(
-                                    &this.subscription.shared.subscribers,
+                                    this.subscription.shared.status.subscribers(),
                                     waker.clone(),
                                 ))
                             }
@@ -671,7 +675,7 @@ mod tests {
     }
 
     fn waiting(log: &Log<MemoryBackend>) -> usize {
-        log.shared.subscribers.waiting()
+        log.shared.status.subscribers().waiting()
     }
 
     #[test]
@@ -721,7 +725,7 @@ mod tests {
         for _ in 0..10_000 {
             drop(log.subscribe(Offset(0)));
         }
-        assert!(log.shared.subscribers.known() < 100);
+        assert!(log.shared.status.subscribers().known() < 100);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use super::{
     cursor::{Cursor, check_attempt, history_of},
     guest::{Fault, Guest},
 };
-use crate::{Engine, Error, ErrorKind, Mode, Result, Subscription};
+use crate::{Engine, ErrorKind, Mode, Result, Subscription};
 
 /// Minimum and maximum time between two polls, as for a [`proglog::Subscription`].
 const WAIT_MIN: Duration = Duration::from_millis(1);
@@ -26,8 +26,8 @@ pub(super) struct WasmSubscription<L> {
     pub(super) log: L,
     cursor: Cursor<L>,
     history: Option<ReadHistory>,
-    /// The error of the poll that was to find the first offset. It is the next result.
-    failed_start: Option<Error>,
+    /// Whether the poll that was to find the first offset has failed, so that the next read must repeat it.
+    has_failed_start: bool,
     ended: bool,
     /// When a poll last found a record. The polling interval grows with the time since then.
     found: Instant,
@@ -40,27 +40,23 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
         let mut subscription = Self {
             cursor: Cursor::new(log.clone(), from),
             history: history_of(&log),
-            failed_start: None,
+            has_failed_start: false,
             ended: (log.inner.log()).is_err_and(|e| e.kind() == ErrorKind::Closed),
             found: now,
             due: now,
             log,
         };
-        subscription.note_start();
+        subscription.has_failed_start = subscription.note_start().is_err();
         subscription
     }
 
     /// Checks that the log has the offsets below the next one, which count as passed, and remembers their records.
-    fn note_start(&mut self) {
+    fn note_start(&mut self) -> Result<()> {
         let (log, from) = (&*self.log, self.cursor.offset());
         let is_past_end = || log.call(Guest::end).is_ok_and(|end| from > end);
-        self.failed_start = None;
         if log.mode == Mode::Read && is_past_end() {
             let _wakes = proglog::embed::Postponed::begin();
-            self.failed_start = log.refresh().err();
-            if self.failed_start.is_some() {
-                return;
-            }
+            log.refresh()?;
         }
         // The next read reports a failure. With fewer checksums, a truncation is only reported too low.
         let _ = log.call(|guest| {
@@ -70,6 +66,7 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
             }
             (self.history.as_mut()).map_or(Ok(()), |it| it.seek(guest, from))
         });
+        Ok(())
     }
 
     /// Returns when a read-only log is polled next.
@@ -95,7 +92,9 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
 
     fn next_from_log(&mut self) -> Result<Next> {
         self.log.inner.check_owner()?;
-        self.failed_start.take().map_or(Ok(()), Err)?;
+        if std::mem::take(&mut self.has_failed_start) {
+            self.note_start()?;
+        }
         let offset = self.cursor.offset();
         // Ask before the read. If the log had ended by then, the read finds its last records.
         let has_ended = self.log.has_ended();
@@ -217,7 +216,7 @@ impl<L: Deref<Target = WasmLog> + Clone> Subscription for WasmSubscription<L> {
         }
         self.cursor.seek(to);
         self.ended = false;
-        self.note_start();
+        self.has_failed_start = self.note_start().is_err();
     }
 }
 

@@ -247,7 +247,7 @@ mod tests {
             let redaction = scope.spawn(|| log.redact(Offset(1)));
             let applied = scope.spawn(|| log.apply_gaps(&gaps));
             let began = Instant::now();
-            while log.shared.subscribers.known() < 3 {
+            while log.shared.status.subscribers().known() < 3 {
                 assert!(began.elapsed().as_secs() < 120, "nothing watches for cuts");
                 thread::yield_now();
             }
