@@ -87,6 +87,12 @@ impl ReadHistory {
         Ok(())
     }
 
+    /// Returns whether the checksums are known to be right for this version of the log.
+    #[inline]
+    pub(crate) fn has_checked(&self, version: u64) -> bool {
+        self.checked.is_some_and(|it| it.0 == version)
+    }
+
     /// Moves to the offset at which a subscription continues. It has passed all offsets below that, so this reads some
     /// of their records unless they are known.
     pub fn seek<S: HistorySource>(&mut self, log: &mut S, to: Offset) -> Result<(), S::Error> {
@@ -222,6 +228,11 @@ impl ScanTruncation {
         if next < passed {
             self.0 = Some(self.0.map_or(next, |lowest| lowest.min(next)));
         }
+    }
+
+    #[inline]
+    pub(crate) fn is_none(&self) -> bool {
+        self.0.is_none()
     }
 
     /// Returns the truncation's offset if the scan must fail, because new records have taken offsets that it still

@@ -195,7 +195,9 @@ impl<B: Backend> DoubleEndedIterator for Scan<'_, B> {
     /// Returns the next record from the back. The first call freezes the end of the scan, so records appended later are
     /// excluded.
     fn next_back(&mut self) -> Option<Self::Item> {
-        self.prepare_read();
+        if self.returned.is_none() || self.chunk.is_some() {
+            self.prepare_read();
+        }
         let (last, record) = loop {
             let log_end = self.log.next_offset();
             let end = self.end.map_or(log_end, |end| end.min(log_end));
@@ -363,6 +365,7 @@ impl<'a, B: Backend> Scan<'a, B> {
         }
     }
 
+    #[inline]
     fn note_returned(&mut self, record: &Record) {
         if let Some(returned) = &mut self.returned {
             returned.note(record.offset(), record.frame());
@@ -370,7 +373,23 @@ impl<'a, B: Backend> Scan<'a, B> {
     }
 
     /// Call this after a read of `offset`. Returns `false` if it must be repeated, because the log was truncated.
+    #[inline]
     fn is_read_current(&mut self, offset: Offset) -> Result<bool> {
+        let is_undisturbed = |it: &Returned| {
+            let is_current =
+                |it: &ReadHistory| it.has_checked(self.log.shared.reader.replacements());
+            !it.notices.is_pending()
+                && it.truncation.is_none()
+                && it.history.as_ref().is_none_or(is_current)
+        };
+        match self.returned.as_ref().is_none_or(is_undisturbed) {
+            true => Ok(true),
+            false => self.is_read_current_after_truncation(offset),
+        }
+    }
+
+    #[cold]
+    fn is_read_current_after_truncation(&mut self, offset: Offset) -> Result<bool> {
         let (log, Some(returned)) = (self.log, &mut self.returned) else {
             return Ok(true);
         };
@@ -412,6 +431,7 @@ impl<'a, B: Backend> Scan<'a, B> {
 
 impl Returned {
     /// Notes a record. `bytes` end with its frame.
+    #[inline]
     fn note(&mut self, offset: Offset, bytes: &[u8]) {
         self.to = self.to.max(offset.next());
         if let Some(history) = &mut self.history {
