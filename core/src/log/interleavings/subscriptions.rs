@@ -40,10 +40,7 @@ fn a_planted_lost_wake_up_is_found() {
             return Ok(record);
         }
         let sleeper = Sleeper::new();
-        let _waiting = Waiting::begin(
-            &log.shared.status.subscribers(),
-            Arc::clone(&sleeper).into(),
-        );
+        let _waiting = Waiting::begin(log.shared.status.subscribers(), Arc::clone(&sleeper).into());
         sleeper.sleep(None);
     };
     let failure = |seed| {

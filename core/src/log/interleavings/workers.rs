@@ -171,7 +171,7 @@ fn the_waker_of_a_subscription_can_close_the_log() {
         let (directory, options) = (directory(), options(any(&[1, 100])));
         let log = Log::open(&directory, options.clone()).unwrap();
         let _waiting = Waiting::begin(
-            &log.shared.status.subscribers(),
+            log.shared.status.subscribers(),
             Arc::new(Closer(log.clone())).into(),
         );
         let writers = [

@@ -67,6 +67,7 @@ impl DirectStreams {
             lock = Some(disk.lock_directory(path).map_err(in_use)?);
             is_copy = path.join(STREAMS).exists() && !path.join(CATALOG_FILE).exists();
             if mode == Mode::Write {
+                crate::storage::foreign::require_no_store(&**disk, path)?;
                 // A redaction would not reach that copy.
                 remove_unpacked(path)?;
                 snapshot = manifest::Relisting::begin(&server)?;
