@@ -313,11 +313,13 @@ fn a_redaction_removes_or_reports_what_a_killed_restore_has_unpacked() {
     let log = Log::open(&site.dir, Options::new()).unwrap();
     assert!(log.redact(log.append("secret").unwrap()).unwrap());
     log.append("secret").and_then(|_| log.close()).unwrap();
-    for (log, offset) in [(&site.dir, "1"), (&site.file("a", ""), "0")] {
-        fs::create_dir_all(&unpacked).unwrap();
-        assert_eq!(site.run("redact", &[log, &offset]).0, 0);
-        assert!(!unpacked.exists());
-    }
+    let (code, said) = site.run("redact", &[&site.file("a", ""), &"0", &"--json"]);
+    assert!(
+        code == 0 && said.contains(r#""copies_left":true"#),
+        "{said}"
+    );
+    assert_eq!(site.run("redact", &[&site.dir, &"1"]).0, 0);
+    assert!(!unpacked.exists());
 }
 
 #[test]

@@ -240,6 +240,18 @@ impl Storage {
             note("if this stream has forks or a source, they keep the record; redact it in each");
             copies.are_left = true;
         }
+        // Only the holder of the server's lock may remove that copy.
+        let unpacked = self
+            .stream
+            .as_ref()
+            .map(|it| it.server.join("streams.restoring"));
+        if let Some(unpacked) = unpacked.filter(|it| it.exists()) {
+            let path = unpacked.display();
+            note(&format!(
+                "an interrupted restore may have left the record in {path}; delete it"
+            ));
+            copies.are_left = true;
+        }
         Ok(copies)
     }
 
