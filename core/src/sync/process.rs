@@ -76,7 +76,7 @@ mod per_process {
 
     use super::OwningProcess;
 
-    /// A global value that a forked child creates anew, such as the state of a thread that all logs share.
+    /// A global value that a forked child creates again, such as the state of a thread that all logs share.
     #[derive(Debug)]
     pub struct PerProcess<T> {
         /// Null, or a value that is never changed or freed.
