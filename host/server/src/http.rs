@@ -133,6 +133,9 @@ pub struct Guards {
     /// Answers only requests for these host names, given without ports. An empty list allows every host name. The
     /// health routes answer any.
     pub hosts: Vec<String>,
+    /// The name and port of a listener whose only protection is that it is on a loopback address. Unless `hosts` is
+    /// given, requests for that port must name it, `localhost` or an IP address.
+    pub loopback: Option<(String, u16)>,
 }
 
 /// Returns a router with the REST API and the page for this log.
@@ -164,6 +167,8 @@ struct Server {
     index: OnceLock<page::File>,
     /// See [`Guards::hosts`].
     hosts: Vec<String>,
+    /// See [`Guards::loopback`].
+    loopback: Option<(String, u16)>,
     /// The hashes of the origins whose refusal was logged.
     refused_origins: Mutex<Vec<u64>>,
     tokens: Option<Arc<Verifier>>,
@@ -201,6 +206,7 @@ impl Server {
             routes: routes::Routes::new(streams.is_some()),
             index: OnceLock::new(),
             hosts: guards.hosts,
+            loopback: guards.loopback,
             refused_origins: Mutex::default(),
             stopping: streams
                 .as_ref()

@@ -42,6 +42,49 @@ fn health_routes_answer_any_host(engine: &str) {
     );
 }
 
+#[test]
+fn an_open_server_on_loopback_refuses_the_names_of_other_sites() {
+    let status = |site: &Site, request: &str, host: &str| {
+        let url = site.url("").parse::<ureq::http::Uri>().unwrap();
+        let host = host.replace("PORT", url.port().unwrap().as_str());
+        // A page can send this header to its own origin.
+        let headers = [("host", &*host), ("x-forwarded-host", "localhost")];
+        site.send(request, &headers, "").status()
+    };
+    let site = Site::new("native", &[]);
+    site.create("a", &[], "1");
+    for name in [
+        "other.example",
+        "OTHER.example.",
+        "localhost.other.example",
+        "127.0.0.1.other.example",
+        "notlocalhost",
+    ] {
+        for request in ["GET /v1/stream/a", "DELETE /v1/stream/a", "GET /"] {
+            assert_eq!(
+                status(&site, request, &format!("{name}:PORT")),
+                421,
+                "{name}"
+            );
+        }
+    }
+    let own = [
+        "localhost:PORT",
+        "LocalHost.:PORT",
+        "app.localhost:PORT",
+        "127.0.0.1:PORT",
+        "[::1]:PORT",
+    ];
+    for host in own
+        .into_iter()
+        .chain(["proxy.example", "proxy.example:444"])
+    {
+        assert_eq!(status(&site, "GET /v1/stream/a", host), 200, "{host}");
+    }
+    let listed = Site::new("native", &["--allow-host", "log.example"]);
+    assert_eq!(status(&listed, "GET /v1/streams", "log.example:PORT"), 200);
+}
+
 fn metrics_show_the_start_the_version_and_the_answers(engine: &str) {
     let now = || {
         SystemTime::now()

@@ -137,6 +137,7 @@ impl Guarded {
             Guards {
                 tokens: Some(Arc::clone(&tokens)),
                 hosts: hosts.iter().map(|&host| host.to_owned()).collect(),
+                loopback: None,
             },
         );
         Self {

@@ -1,6 +1,6 @@
 //! Refuses requests that a token does not allow, requests from pages of other origins, and requests for other hosts.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, net::IpAddr};
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header, request::Parts, uri::Authority};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -159,16 +159,36 @@ fn without_token(uri: &Uri) -> Option<Uri> {
     format!("{}?{}", uri.path(), others.join("&")).parse().ok()
 }
 
-/// Refuses requests for hosts that are not in the list. This prevents DNS rebinding, which would let another site's
-/// page send same-origin requests to this server.
-pub(super) fn check_host(hosts: &[String], headers: &HeaderMap) -> Outcome<()> {
-    let asked = || ascii(headers, header::HOST)?.parse().ok();
-    let is_listed = |asked: Authority| hosts.iter().any(|it| it.eq_ignore_ascii_case(asked.host()));
-    if hosts.is_empty() || asked().is_some_and(is_listed) {
+/// Refuses requests for other hosts. This prevents DNS rebinding, which would let another site's page send same-origin
+/// requests to this server. Such a page can forge the headers of a proxy, but not `Host`.
+pub(super) fn check_host(server: &Server, headers: &HeaderMap) -> Outcome<()> {
+    let asked = || ascii(headers, header::HOST);
+    let is_accepted = match (&server.hosts[..], &server.loopback) {
+        ([], None) => true,
+        ([], Some(listener)) => !asked().is_some_and(|it| is_foreign(it, listener)),
+        (hosts, _) => (asked().and_then(|it| it.parse::<Authority>().ok()))
+            .is_some_and(|asked| hosts.iter().any(|it| it.eq_ignore_ascii_case(asked.host()))),
+    };
+    if is_accepted {
         return Ok(());
     }
     let message = "this server does not answer to this host name; allow the name with `proglog serve --allow-host`";
     Err(ServerError::protocol(421, "other_host", message))
+}
+
+/// Returns whether a `Host` header has the listener's port, and a name that another site may own. A request for another
+/// port has come through a proxy, whose names the server cannot know.
+fn is_foreign(host: &str, (own_name, own_port): &(String, u16)) -> bool {
+    let (name, port) = match host.rsplit_once(':') {
+        Some((name, port)) if !port.ends_with(']') => (name, port.parse().unwrap_or(*own_port)),
+        _ => (host, 80),
+    };
+    let name = name.trim_end_matches('.');
+    let is_localhost = |label: &str| label.eq_ignore_ascii_case("localhost");
+    port == *own_port
+        && !name.eq_ignore_ascii_case(own_name)
+        && !name.rsplit('.').next().is_some_and(is_localhost)
+        && name.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
 }
 
 /// Returns the request's origin if the server's options list it.
@@ -177,4 +197,17 @@ pub(super) fn allowed_origin<'a>(
     request: &'a HeaderMap,
 ) -> Option<&'a HeaderValue> {
     (request.get(header::ORIGIN)).filter(|it| server.options.allowed_origins.contains(it))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_foreign;
+
+    #[test]
+    fn a_host_without_a_port_is_foreign_only_to_a_listener_on_port_80() {
+        let on = |port| ("127.0.0.1".to_owned(), port);
+        assert!(is_foreign("other.example", &on(80)));
+        assert!(!is_foreign("other.example", &on(8080)));
+        assert!(!is_foreign("[::1]", &on(80)));
+    }
 }

@@ -185,7 +185,7 @@ impl Server {
                 "/healthz" | "/readyz" | "/grpc.health.v1.Health/Check"
             )
         };
-        let host = access::check_host(&self.hosts, request.headers());
+        let host = access::check_host(self, request.headers());
         let answer = match host.or_else(|error| is_probe().then_some(()).ok_or(error)) {
             Err(error) => at_once(error.into_response()),
             Ok(()) if request.method() == Method::OPTIONS && grant.is_some() => {

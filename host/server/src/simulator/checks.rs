@@ -372,6 +372,7 @@ fn a_refused_record_is_never_stored_and_a_stored_one_never_refused() {
     let guards = Guards {
         tokens: Some(Arc::new(Tokens::of_provider(provider.unwrap()))),
         hosts: Vec::new(),
+        loopback: None,
     };
     let first = proglog_seeds::first();
     let runs = step_count().div_ceil(4 * STEPS_PER_RUN);

@@ -153,6 +153,9 @@ pub(crate) struct Serve {
     ///
     /// This prevents DNS rebinding attacks, in which another site's web page accesses the server. /healthz and /readyz
     /// answer any host name.
+    ///
+    /// By default, a server on a loopback address without tokens or TLS answers to localhost, to IP addresses, and to
+    /// any name with another port, as a proxy sends it. Other servers answer to all names.
     #[arg(long = "allow-host", value_name = "HOST", value_parser = parse_host, value_delimiter = ',')]
     hosts: Vec<String>,
     /// Encrypt connections with this certificate, a PEM file
@@ -246,14 +249,21 @@ impl Serve {
         for warning in self.allowed_origins.iter().filter_map(origin_warning) {
             note(&warning);
         }
-        let guards = Guards {
-            tokens: self.tokens.open()?.map(Arc::new),
-            hosts: self.hosts.clone(),
-        };
-        let rules = self.write_rules.open(guards.tokens.is_some());
+        let tokens = self.tokens.open()?.map(Arc::new);
+        let rules = self.write_rules.open(tokens.is_some());
         let rules = rules.and_then(|it| self.retention.add_defaults(it));
         let rules = rules.map_err(|error| Failure::new("invalid_argument", error))?;
         let tls = self.tls()?;
+        // Another site's page has no token, and its name is not in the certificate.
+        let is_open = tokens.is_none() && tls.is_none();
+        let address = (listener.local_addr().ok())
+            .filter(|it| is_open && it.ip().to_canonical().is_loopback());
+        let guards = Guards {
+            tokens,
+            hosts: self.hosts.clone(),
+            loopback: (self.listen.rsplit_once(':').zip(address))
+                .map(|((name, _), address)| (name.to_owned(), address.port())),
+        };
         let engine = self.engine.with_cache(memory_max / 16);
         let options = self.retention.fit_segments(self.storage.options());
         let (log, home) = engine.open_to_serve(&self.dir, options, self.join)?;

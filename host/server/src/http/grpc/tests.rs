@@ -203,6 +203,7 @@ async fn streams_end_when_their_token_is_taken_back() {
     let guards = Guards {
         tokens: Some(Arc::clone(&tokens)),
         hosts: Vec::new(),
+        loopback: None,
     };
     let (log, options) = (Arc::clone(&client.log), HttpOptions::for_records(1000));
     let mut guarded = Grpc::new(crate::http::Server::new(log, options, None, guards).into_router());

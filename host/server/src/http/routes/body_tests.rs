@@ -248,7 +248,7 @@ fn start(directory: &Path) -> App {
     Tokens::add(&file, &token).unwrap();
     let guards = Guards {
         tokens: Some(Arc::new(Tokens::open(file).unwrap())),
-        hosts: Vec::new(),
+        ..Guards::default()
     };
     let engine = crate::open(kind, &logs, Mode::Write, Options::new()).unwrap();
     let limits = StreamLimits {
