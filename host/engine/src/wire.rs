@@ -27,9 +27,57 @@ pub fn check_json(value: &[u8]) -> Result<(), String> {
     match str::from_utf8(value).map_err(|error| error.to_string())? {
         "" => Ok(()),
         text => serde_json::from_str(text)
-            .map(|serde::de::IgnoredAny| ())
-            .map_err(|error| error.to_string()),
+            .map_err(|error| error.to_string())
+            .and_then(|serde::de::IgnoredAny| check_json_depth(value)),
     }
+}
+
+/// How deeply a message of a JSON stream may be nested. Python's parser gives up at about twice this depth, and could
+/// never read past such a message.
+const JSON_DEPTH_MAX: usize = 500;
+
+/// Checks that valid JSON is not nested too deeply.
+#[doc(hidden)]
+#[inline]
+pub fn check_json_depth(json: &[u8]) -> Result<(), String> {
+    let may_be_deep = json.len() > 2 * JSON_DEPTH_MAX && count_brackets(json) > JSON_DEPTH_MAX;
+    match may_be_deep && depth_of(json) > JSON_DEPTH_MAX {
+        true => Err(format!(
+            "it is nested more than {JSON_DEPTH_MAX} levels deep"
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Counts opening brackets and braces, also in strings. Sums of eight bits let the compiler check many bytes at once.
+fn count_brackets(json: &[u8]) -> usize {
+    let count = |chunk: &[u8]| -> u8 {
+        chunk
+            .iter()
+            .map(|it| u8::from(matches!(it, b'[' | b'{')))
+            .sum()
+    };
+    json.chunks(128).map(|it| usize::from(count(it))).sum()
+}
+
+fn depth_of(json: &[u8]) -> usize {
+    let (mut bytes, mut depth, mut deepest) = (json.iter(), 0_usize, 0);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'[' | b'{' => {
+                depth += 1;
+                deepest = deepest.max(depth);
+            }
+            b']' | b'}' => depth = depth.saturating_sub(1),
+            b'"' => {
+                while bytes.find(|it| matches!(it, b'"' | b'\\')) == Some(&b'\\') {
+                    bytes.next();
+                }
+            }
+            _ => {}
+        }
+    }
+    deepest
 }
 
 /// Returns the cryptography provider for all TLS connections.

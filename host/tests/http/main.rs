@@ -20,4 +20,5 @@ mod page;
 mod scan_end;
 mod streams;
 mod summaries;
+mod unchanged;
 mod unsynced;

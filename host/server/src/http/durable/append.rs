@@ -6,7 +6,7 @@ use axum::{
     http::{StatusCode, header},
     response::{IntoResponse, Response},
 };
-use proglog_engine::wire::without_bom;
+use proglog_engine::wire::{check_json_depth, without_bom};
 use serde::{
     Deserialize, Deserializer,
     de::{Error as _, SeqAccess, Visitor},
@@ -188,9 +188,18 @@ async fn append_body(call: &mut Call, stream: Arc<Stream>, body: Charged) -> Out
 pub(super) fn messages(body: Vec<u8>, is_json: bool) -> Outcome<Messages> {
     let parts = match body.len() {
         0 => Vec::new(),
-        _ if is_json => values(&body)?,
+        _ if is_json => return values(&body).and_then(|parts| json_messages(body, parts)),
         bytes => Vec::from_iter(iter::once(0..bytes)),
     };
+    Ok(Messages::new(body, parts))
+}
+
+/// Returns the messages of a body whose `parts` are valid JSON.
+fn json_messages(body: Vec<u8>, parts: Vec<Range<usize>>) -> Outcome<Messages> {
+    for part in &parts {
+        check_json_depth(&body[part.clone()])
+            .map_err(|why| ServerError::invalid(format!("a message is refused: {why}")))?;
+    }
     Ok(Messages::new(body, parts))
 }
 
@@ -222,7 +231,7 @@ fn lines(body: Vec<u8>) -> Outcome<Messages> {
         check_record_count(parts.len(), "body", "lines")?;
         parts.push(part_of(&body, value));
     }
-    Ok(Messages::new(body, parts))
+    json_messages(body, parts)
 }
 
 /// Returns the byte range of `value` within `body`. `value` must borrow from `body`.

@@ -105,6 +105,10 @@ impl Format for Events {
         }
     }
 
+    fn is_text(self) -> bool {
+        self == Self::Text
+    }
+
     fn add_record(
         self,
         record: &Record<&[u8]>,
@@ -119,8 +123,10 @@ impl Format for Events {
         if !messages.is_empty() {
             let messages = self.join().finish(chunk, messages)?;
             let data = match self {
-                Self::Json | Self::Text => String::from_utf8_lossy(&messages),
-                Self::Base64 => BASE64_STANDARD.encode(&messages).into(),
+                Self::Json | Self::Text => {
+                    String::from_utf8(messages).map_err(|_| not_text(chunk))?
+                }
+                Self::Base64 => BASE64_STANDARD.encode(&messages),
             };
             events.reserve(data.len() + FRAMING_BYTES);
             event("data", &data, &[&cursor_bytes(chunk.next)], &mut events);
@@ -128,6 +134,13 @@ impl Format for Events {
         control(chunk, None, &mut events)?;
         Ok(events)
     }
+}
+
+fn not_text(chunk: &Chunk) -> ServerError {
+    ServerError::invalid(format!(
+        "the text at offset {} is not UTF-8, so server-sent events cannot carry it; read it with live=long-poll",
+        cursor_text(chunk.bounds.lives.cursor(chunk.from))
+    ))
 }
 
 /// Returns the event that ends a response after an error.

@@ -79,6 +79,10 @@ impl Format for Notice {
         self.is_early
     }
 
+    fn is_text(self) -> bool {
+        self.payload == Payload::Messages(Events::Text)
+    }
+
     fn add_record(
         self,
         record: &Record<&[u8]>,
@@ -119,11 +123,11 @@ impl Format for Notice {
             _ if body.is_empty() => Ok(()),
             Payload::Nothing => Ok(()),
             Payload::Frames => add_base64("frames"),
-            Payload::Messages(Events::Base64) => add_base64("base64"),
-            Payload::Messages(Events::Text) => {
+            Payload::Messages(Events::Text) if let Ok(text) = str::from_utf8(&body) => {
                 out.extend_from_slice(br#","text":"#);
-                serde_json::to_writer(&mut out, &String::from_utf8_lossy(&body)).map_err(Into::into)
+                serde_json::to_writer(&mut out, text).map_err(Into::into)
             }
+            Payload::Messages(Events::Text | Events::Base64) => add_base64("base64"),
             Payload::Messages(Events::Json) => {
                 out.extend_from_slice(br#","messages":"#);
                 // Replace line breaks with spaces. This is safe, because in JSON they occur only between tokens.

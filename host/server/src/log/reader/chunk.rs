@@ -24,11 +24,14 @@ pub(crate) struct Chunk {
     /// The number of offsets that were removed before the named reader read them.
     pub(crate) skipped: u64,
     pub(crate) bounds: Bounds,
+    /// Whether the log's last records were left out, because they end within a character.
+    pub(super) is_held_back: bool,
 }
 
 impl Chunk {
+    /// Returns whether the reader has to wait for more.
     pub(crate) fn is_at_end(&self) -> bool {
-        self.next.offset >= self.bounds.end()
+        self.is_held_back || self.next.offset >= self.bounds.end()
     }
 
     /// Returns whether the reader has reached the end of a closed stream.
@@ -45,6 +48,10 @@ pub(crate) trait Format: Copy + Send + Sync + 'static {
     -> Outcome<()>;
     /// Whether the body is rendered ahead of time, in which case no reader may ever fetch it.
     fn is_early(self) -> bool {
+        false
+    }
+    /// Whether the records are joined into text. Such a chunk is valid UTF-8, unless none of its beginnings is.
+    fn is_text(self) -> bool {
         false
     }
     fn add_gap(self, _gap: Gap, _body: &mut Vec<u8>) {}
@@ -86,6 +93,10 @@ pub(super) struct Rendering<F> {
     bytes_max: usize,
     is_full: bool,
     body: Vec<u8>,
+    /// For text, how many bytes of the body are valid UTF-8.
+    valid_bytes: usize,
+    /// For text, the body's length and the next offset after the last record that left all of the body valid.
+    text_end: (usize, Offset),
 }
 
 impl<F: Format> Rendering<F> {
@@ -94,6 +105,8 @@ impl<F: Format> Rendering<F> {
             format,
             bounds,
             from: offsets.start,
+            valid_bytes: 0,
+            text_end: (0, offsets.start),
             left: offsets,
             bytes: 0,
             bytes_max,
@@ -191,15 +204,47 @@ impl<F: Format> Rendering<F> {
     /// Adds a verified record, unless the chunk is full.
     #[inline(always)]
     pub(super) fn add_record(&mut self, record: &Record<&[u8]>) -> Outcome<()> {
-        match self.admit(record.frame().len(), record.offset().next()) {
-            true => self.format.add_record(record, &self.bounds, &mut self.body),
-            false => Ok(()),
+        if self.admit(record.frame().len(), record.offset().next()) {
+            (self.format).add_record(record, &self.bounds, &mut self.body)?;
+            if self.format.is_text() {
+                self.validate_text();
+            }
+        }
+        Ok(())
+    }
+
+    fn validate_text(&mut self) {
+        match str::from_utf8(&self.body[self.valid_bytes..]) {
+            Ok(_) => {
+                self.valid_bytes = self.body.len();
+                self.text_end = (self.valid_bytes, self.left.start);
+            }
+            Err(error) => self.valid_bytes += error.valid_up_to(),
         }
     }
 
-    pub(super) fn finish(self, skipped: u64) -> Outcome<(Chunk, Vec<u8>)> {
+    /// Leaves the records after the valid text to the next read. Returns whether they need a later append, to complete
+    /// their last character.
+    fn end_at_character(&mut self) -> bool {
+        let Err(error) = str::from_utf8(&self.body[self.valid_bytes..]) else {
+            return false;
+        };
+        let is_held_back = error.error_len().is_none()
+            && self.left.start >= self.bounds.end()
+            && self.bounds.closed_at.is_none();
+        let (body_bytes, next) = self.text_end;
+        if is_held_back || next > self.from {
+            self.body.truncate(body_bytes);
+            self.left.start = next;
+        }
+        is_held_back
+    }
+
+    pub(super) fn finish(mut self, skipped: u64) -> Outcome<(Chunk, Vec<u8>)> {
+        let is_held_back = self.format.is_text() && self.end_at_character();
         let chunk = Chunk {
-            is_empty: self.bytes == 0,
+            is_empty: self.bytes == 0 || is_held_back && self.left.start == self.from,
+            is_held_back,
             from: self.from,
             next: self.bounds.lives.cursor(self.left.start),
             skipped,

@@ -1,0 +1,118 @@
+//! Tests that readers get what a stream has accepted, or an error.
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use futures_lite::StreamExt;
+use proglog_host::StreamLimits;
+use serde_json::{Value, json};
+use tower::ServiceExt;
+
+use crate::{program::on_both_engines, server::request, streams::Logs};
+
+on_both_engines!(
+    a_live_reader_gets_a_split_character_whole,
+    text_that_is_not_utf8_is_delivered_unchanged_or_ends_the_events,
+);
+
+const TEXT: (&str, &str) = ("content-type", "text/plain");
+const CLOSED: (&str, &str) = ("stream-closed", "true");
+const EVENTS: &str = "/v1/stream/s?offset=-1&live=sse";
+const FOLLOW: &str = "/v1/follow?stream=s&offset=-1";
+
+fn append(logs: &Logs, method: &str, headers: &[(&str, &str)], message: &[u8]) {
+    let request = request(method, "/v1/stream/s", headers, message);
+    assert!(logs.server.status(request).is_success());
+}
+
+fn data_of<'a>(events: &'a str, kind: &str) -> Vec<&'a str> {
+    let head = format!("event: {kind}\ndata:");
+    let data = |event: &'a str| event.strip_prefix(&head)?.lines().next();
+    events.split("\n\n").filter_map(data).collect()
+}
+
+/// Returns the bytes that the events of `/v1/follow` carry.
+fn followed(events: &str) -> Vec<u8> {
+    let bytes = |data| {
+        let event: Value = serde_json::from_str(data).unwrap();
+        match (event["text"].as_str(), event["base64"].as_str()) {
+            (Some(text), _) => text.into(),
+            (None, base64) => BASE64_STANDARD.decode(base64.unwrap_or_default()).unwrap(),
+        }
+    };
+    data_of(events, "stream")
+        .into_iter()
+        .flat_map(bytes)
+        .collect()
+}
+
+fn a_live_reader_gets_a_split_character_whole(engine: &str) {
+    for path in [EVENTS, FOLLOW] {
+        let logs = Logs::new(engine, StreamLimits::default());
+        append(&logs, "PUT", &[TEXT], b"a ");
+        append(&logs, "POST", &[TEXT], b"smile \xf0\x9f");
+        let (runtime, app) = (&logs.server.runtime, logs.server.app.clone());
+        let response = runtime.block_on(app.oneshot(request("GET", path, &[], "")));
+        let (mut body, mut events) = (
+            response.unwrap().into_body().into_data_stream(),
+            String::new(),
+        );
+        let mut read_until = |end: &str| {
+            while !(events.contains(end) && events.ends_with("\n\n")) {
+                let bytes = runtime.block_on(body.next()).unwrap().unwrap();
+                events += str::from_utf8(&bytes).unwrap();
+            }
+        };
+        read_until("upToDate");
+        append(&logs, "POST", &[TEXT], b"\x98");
+        append(&logs, "POST", &[TEXT, CLOSED], b"\x80!");
+        read_until("streamClosed");
+        assert!(!events.contains("base64"), "{events}");
+        let text = data_of(&events, "data").concat() + str::from_utf8(&followed(&events)).unwrap();
+        assert_eq!(text, "a smile 😀!");
+    }
+}
+
+fn text_that_is_not_utf8_is_delivered_unchanged_or_ends_the_events(engine: &str) {
+    // The second ends as if its last character were incomplete.
+    for latin1 in [&b"K\xf6ln"[..], b"caf\xe9"] {
+        let logs = Logs::new(engine, StreamLimits::default());
+        append(&logs, "PUT", &[TEXT], b"in ");
+        append(&logs, "POST", &[TEXT, CLOSED], latin1);
+        let all = [b"in ", latin1].concat();
+        let (_, _, body) = logs.server.call(request("GET", "/v1/stream/s", &[], ""));
+        assert_eq!(body, all);
+        assert_eq!(followed(&logs.ask("GET", FOLLOW, &[], "").1), all);
+        let events = logs.ask("GET", EVENTS, &[], "").1;
+        assert_eq!(data_of(&events, "data"), ["in "]);
+        assert!(data_of(&events, "error")[0].contains("not UTF-8"));
+    }
+}
+
+#[test]
+fn no_route_accepts_json_that_is_nested_too_deeply() {
+    const JSON: (&str, &str) = ("content-type", "application/json");
+    let logs = Logs::new("native", StreamLimits::default());
+    logs.ask("PUT", "/v1/stream/s", &[JSON], "");
+    let nested = |depth: usize| {
+        format!(
+            "{}1{}",
+            r#"{"\"[":["#.repeat(depth / 2),
+            "]}".repeat(depth / 2)
+        )
+    };
+    let wide = json!({ "text": "[".repeat(2000), "lists": vec![[0]; 2000] }).to_string();
+    for (value, is_accepted) in [(nested(502), false), (nested(500), true), (wide, true)] {
+        let record = json!({ "value": BASE64_STANDARD.encode(&value) }).to_string();
+        let lines = ("content-type", "application/x-ndjson");
+        for (method, path, content_type, body) in [
+            ("PUT", "/v1/stream/new", JSON, &value),
+            ("POST", "/v1/stream/s", JSON, &value),
+            ("POST", "/v1/stream/s", JSON, &format!("[1, {value}]")),
+            ("POST", "/v1/stream/s", lines, &value),
+            ("POST", "/v1/records/s", lines, &record),
+        ] {
+            let (status, response) = logs.ask(method, path, &[content_type], body);
+            assert_eq!(status < 300, is_accepted, "{path}: {response}");
+            assert_eq!(response.contains("500 levels"), !is_accepted, "{response}");
+        }
+    }
+}
