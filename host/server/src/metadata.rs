@@ -28,6 +28,7 @@ pub use crate::tools::verify::{
 };
 #[doc(hidden)]
 pub use crate::{
+    metadata::summary::check_truncation,
     storage::files::is_metadata_name,
     streams::standalone::catalog::mark_changed,
     tools::commands::{

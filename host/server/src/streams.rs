@@ -56,10 +56,11 @@ pub(crate) use self::{
     list::{Listed, Selection, readable},
     ownership::Ownership,
     policy::retention::remove_expired,
+    redact::RedactionTerms,
     settings::for_full_batches,
     standalone::{Standalone, removal::kept::KeptStream},
     stream::Stream,
-    summarize::Summarize,
+    summarize::{Summarize, SummaryCondition},
 };
 use self::{registry::Registry, settings::Settings};
 #[cfg(doc)]

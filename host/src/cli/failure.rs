@@ -115,11 +115,6 @@ impl Failure {
         self.kind == "not_found"
     }
 
-    /// Returns the HTTP status of the server's response, if there was one.
-    pub(crate) fn status(&self) -> Option<u16> {
-        self.cause.as_ref()?.status()
-    }
-
     /// Returns whether the error is temporary, so that retrying the request may succeed.
     pub(crate) fn may_pass(&self) -> bool {
         self.cause.as_ref().is_some_and(|it| it.may_pass())

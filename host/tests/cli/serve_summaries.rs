@@ -16,6 +16,7 @@ use crate::{
 on_both_engines!(
     a_redaction_can_keep_the_only_copy_of_a_state,
     copies_of_a_stream_have_its_summary,
+    no_change_deletes_the_only_copy_of_a_state_unasked,
     removals_in_a_streams_directory_withdraw_its_summary,
 );
 
@@ -101,7 +102,12 @@ fn removals_in_a_streams_directory_withdraw_its_summary(engine: &str) {
     }
     site.end(Signal::TERM);
     let directory = |stream| site.dir.join("streams").join(stream);
-    let (code, said) = site.run("redact", &[&directory("gone"), &"1", &"--json"]);
+    let (code, said) = site.run("redact", &[&directory("gone"), &"1"]);
+    assert!(code != 0 && said.contains("--keep-state=false"), "{said}");
+    let (code, said) = site.run(
+        "redact",
+        &[&directory("gone"), &"1", &"--json", &"--keep-state=false"],
+    );
     assert!(
         code == 0 && said.contains(r#""history_gone":true"#),
         "{said}"
@@ -186,8 +192,40 @@ fn a_redaction_can_keep_the_only_copy_of_a_state(engine: &str) {
         answer_prompt(redact, "[y/N]", typed);
         assert_eq!(site.send("GET /v1/summary/f", &[], "").status(), status);
     }
-    assert_eq!(site.run("redact", &[&site.url("s"), &"1"]).0, 0);
+    assert_eq!(
+        site.send("DELETE /v1/records/s?offset=1", &[], "").status(),
+        409
+    );
+    let (code, said) = site.run("redact", &[&site.url("s"), &"1"]);
+    assert!(code != 0 && said.contains("--keep-state=false"), "{said}");
+    assert_eq!(site.ok("GET /v1/summary/s", ""), 2);
+    assert_eq!(
+        site.run("redact", &[&site.url("s"), &"1", &"--keep-state=false"])
+            .0,
+        0
+    );
     assert_eq!(site.send("GET /v1/summary/s", &[], "").status(), 404);
+}
+
+fn no_change_deletes_the_only_copy_of_a_state_unasked(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("s", &[], "[0,1]");
+    summarize(&site, "s", 2, "", "2");
+    site.append("s", "[2,3,4]");
+    summarize(&site, "s", 4, "&history=keep", "4");
+    let status = |site: &Site, request| site.send(request, &[], "").status();
+    assert_eq!(status(&site, "DELETE /v1/records/s?after=2"), 409);
+    assert_eq!(status(&site, "DELETE /v1/records/s?after=3"), 200);
+    site.ok("DELETE /v1/stream/s", "");
+    assert_eq!(status(&site, "DELETE /v1/records/s?offset=2"), 409);
+    site.ok("POST /v1/removed/s", "");
+    site.stop();
+    let (code, said) = site.run("truncate", &[&site.file("s", ""), &"--after=2"]);
+    assert!(code != 0 && said.contains("only copy"), "{said}");
+    site.start();
+    assert_eq!(summary(&site, "s").as_deref(), Some("4"));
+    site.ok("DELETE /v1/records/s?after=2&keep_state=false", "");
+    assert_eq!(summary(&site, "s"), None);
 }
 
 #[test]

@@ -277,8 +277,13 @@ fn a_redaction_withdraws_the_summaries_that_may_have_the_record(engine: &str) {
         (201, 410)
     );
     assert_eq!(logs.summary("late").as_deref(), Some("secret"));
-    let redact =
-        |name, offset| logs.json("DELETE", &format!("/v1/records/{name}?offset={offset}"), "");
+    let redact = |name, offset| {
+        logs.json(
+            "DELETE",
+            &format!("/v1/records/{name}?offset={offset}&keep_state=false"),
+            "",
+        )
+    };
     assert_eq!(redact("a", 3).get("summary_withdrawn"), None);
     assert_eq!(logs.fork("other", &third), 201);
     assert_eq!(
@@ -344,7 +349,7 @@ fn redacted_offsets_outlast_their_gaps(engine: &str) {
     }
 
     // Redact a record that a summary has already replaced.
-    logs.json("DELETE", "/v1/records/a?offset=6", "");
+    logs.json("DELETE", "/v1/records/a?offset=6&keep_state=false", "");
     logs.ask("PUT", "/v1/stream/copy", &[JSON], "");
     logs.json("POST", "/v1/records/copy?skip_to=10", "");
     let effects = logs.json("GET", "/v1/effects/a", "").to_string();

@@ -266,14 +266,10 @@ impl RemoteStream {
         (self.connection).json(Method::POST, "removed", &query.unwrap_or_default(), &[])
     }
 
-    /// Redacts a record, also if the stream is removed but still kept.
-    pub fn redact(&self, offset: Offset) -> Result<Copies> {
-        (self.connection).json(Method::DELETE, "records", &format!("?offset={offset}"), &[])
-    }
-
-    /// Like [`RemoteStream::redact`], but fails with [`ErrorKind::Conflict`] rather than withdraw a summary whose records are gone.
-    pub fn redact_keeping_state(&self, offset: Offset) -> Result<Copies> {
-        let query = format!("?offset={offset}&keep_state=true");
+    /// Redacts a record, also if the stream is removed but still kept. With `keeps_state`, fails with
+    /// [`ErrorKind::Conflict`] rather than withdraw a summary whose records are gone.
+    pub fn redact(&self, offset: Offset, keeps_state: bool) -> Result<Copies> {
+        let query = format!("?offset={offset}&keep_state={keeps_state}");
         (self.connection).json(Method::DELETE, "records", &query, &[])
     }
 

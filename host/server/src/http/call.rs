@@ -104,22 +104,9 @@ impl Call {
         Ok((log, stream))
     }
 
-    /// Returns the cursors in `If-Match`. The log at `/` has no such cursors, and ignores the header.
+    /// Returns the cursors in `If-Match`.
     pub(super) fn expected_ends(&self) -> Outcome<Option<Vec<Cursor>>> {
-        match self.log_name() {
-            LogName::Root => Ok(None),
-            LogName::Stream(_) => expected_ends(&self.head.headers),
-        }
-    }
-
-    /// Fails unless `If-Match` holds now. That is enough for a change that does not depend on the log's end, because an
-    /// append during the change has the same result as one after it.
-    pub(super) async fn check_end(&mut self) -> Outcome<()> {
-        let Some(ends) = self.expected_ends()? else {
-            return Ok(());
-        };
-        let (log, _stream) = self.log()?;
-        log.call(move |log| log.check_end(&ends)).await
+        expected_ends(&self.head.headers)
     }
 
     /// Claims the name in the path, and then runs `work` with it on another thread.

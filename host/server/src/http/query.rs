@@ -75,8 +75,13 @@ impl Query {
     }
 
     pub(super) fn flag(&mut self, name: &'static str) -> Outcome<bool> {
+        self.flag_or(name, false)
+    }
+
+    pub(super) fn flag_or(&mut self, name: &'static str, default: bool) -> Outcome<bool> {
         match self.take(name).as_deref() {
-            None | Some("false") => Ok(false),
+            None => Ok(default),
+            Some("false") => Ok(false),
             Some("true") => Ok(true),
             Some(_) => Err(ServerError::invalid(format!(
                 "{name} must be true or false"

@@ -14,6 +14,7 @@ use super::{
     BYTES, LINES,
     call::{Call, append_memory, check_record_count},
     compress,
+    conditions::cannot_evaluate,
     durable::{add_next, add_skipped, parse_cursor},
     json, poll,
     query::Query,
@@ -24,10 +25,10 @@ use crate::{
     access::{Owner, Right},
     limits::{blocking, tenant},
     log::{Change, Cursor, Posted, Read, Scope, ServedLog, Start},
-    metadata::state::is_reserved,
+    metadata::{state::is_reserved, summary},
     posted::PostedRecord,
     storage::home::until_won,
-    streams::{CopiedState, adopt_effects, remove_expired, removed_effects},
+    streams::{CopiedState, RedactionTerms, adopt_effects, remove_expired, removed_effects},
 };
 
 /// The offset at which the next read begins.
@@ -189,8 +190,8 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
         let ends = expected_ends.take();
         log.call_alone(move |log| mutate_at(log, ends.as_deref(), Change::Skip, skip))
             .await?;
-    } else if records.is_empty() {
-        call.check_end().await?;
+    } else if let Some(ends) = expected_ends.clone().filter(|_| records.is_empty()) {
+        log.call(move |log| log.check_end(Some(&ends))).await?;
     }
     let request = Posted {
         records,
@@ -257,7 +258,7 @@ pub(super) fn check_record<'a>(
     Ok(())
 }
 
-pub(super) async fn remove(mut call: Call) -> Outcome<Response> {
+pub(super) async fn remove(call: Call) -> Outcome<Response> {
     use ServerError::{Deleted, Leaving, NoSuchStream};
     #[derive(Serialize)]
     struct RemovedJson {
@@ -276,7 +277,8 @@ pub(super) async fn remove(mut call: Call) -> Outcome<Response> {
             offset("offset")?,
             age_max,
         );
-        let keeps_state = removal.2.is_some() && query.flag("keep_state")?;
+        let may_lose_state = removal.1.or(removal.2).is_some();
+        let keeps_state = may_lose_state && query.flag_or("keep_state", true)?;
         query.end().map(|()| (removal, keeps_state))
     };
     let (streams, caller) = (call.server.streams()?.clone(), call.caller.clone());
@@ -287,18 +289,29 @@ pub(super) async fn remove(mut call: Call) -> Outcome<Response> {
             Ok(((None, None, Some(offset), None), keeps_state)),
         ) => {
             let kept = call.with_claim(Streams::last_kept).await?.ok_or(error)?;
-            return json(&streams.redact(kept, offset, keeps_state, caller).await?);
+            // A deleted stream has no end to compare with.
+            if call.head.headers.contains_key(header::IF_MATCH) {
+                return Err(cannot_evaluate(&header::IF_MATCH));
+            }
+            let terms = RedactionTerms {
+                keeps_state,
+                ends: None,
+            };
+            return json(&streams.redact(kept, offset, terms, caller).await?);
         }
         (found, removal) => (found?, removal?),
     };
+    let ends = call.expected_ends()?;
     let redacted = match (removal, stream) {
         ((None, None, Some(offset), None), Some(stream)) => {
-            call.check_end().await?;
-            Some(streams.redact(stream, offset, keeps_state, caller).await?)
+            let terms = RedactionTerms {
+                keeps_state,
+                ends: ends.clone(),
+            };
+            Some(streams.redact(stream, offset, terms, caller).await?)
         }
         _ => None,
     };
-    let ends = call.expected_ends()?;
     let remove = move |log: &ServedLog| {
         let copies = match removal {
             _ if redacted.is_some() => redacted,
@@ -310,8 +323,7 @@ pub(super) async fn remove(mut call: Call) -> Outcome<Response> {
                 None
             }
             (None, Some(offset), None, None) => {
-                let cut = |engine: &dyn Engine| engine.truncate_after(offset);
-                mutate_at(log, ends.as_deref(), Change::CutAfter(offset), cut)?;
+                truncate_after(log, ends.as_deref(), offset, keeps_state)?;
                 None
             }
             (None, None, Some(offset), None) => {
@@ -339,6 +351,27 @@ pub(super) async fn remove(mut call: Call) -> Outcome<Response> {
         })
     };
     json(&log.call_alone(remove).await?)
+}
+
+/// Removes the records above `offset`. With `keeps_state`, fails rather than withdraw a summary whose records are gone.
+fn truncate_after(
+    log: &ServedLog,
+    ends: Option<&[Cursor]>,
+    offset: Offset,
+    keeps_state: bool,
+) -> Outcome<Option<()>> {
+    until_won(|| {
+        let alone = log.pause_maintenance();
+        if keeps_state {
+            log.confirm_now(true)?;
+            let bounds = log.inspect_anyway(|_, bounds| Ok(bounds))?;
+            let summary = bounds.summary.and_then(|it| it.offset);
+            summary::check_truncation(summary, bounds.lowest, offset)
+                .map_err(|error| ServerError::protocol(409, "conflict", error.to_string()))?;
+        }
+        let cut = |engine: &dyn Engine| engine.truncate_after(offset);
+        log.mutate_at(&alone, ends, Change::CutAfter(offset), cut)
+    })
 }
 
 /// Removes the segments that are older than `age_max`.
@@ -376,9 +409,9 @@ pub(super) async fn compact(mut call: Call) -> Outcome<Response> {
         parse_compaction(without_bom(&call.small_body().await?.0), seconds).map_err(|error| {
             ServerError::invalid(format!("the body has invalid compaction settings: {error}"))
         })?;
-    call.check_end().await?;
+    let ends = call.expected_ends()?;
     let compacted = log.call_alone(move |log| match stream {
-        Some(stream) => stream.compact(&compaction),
+        Some(stream) => stream.compact(&compaction, ends.as_deref()),
         None => until_won(|| log.mutate(Change::Compact, |engine| engine.compact(&compaction))),
     });
     json(&compacted.await?)
@@ -415,7 +448,7 @@ pub(super) async fn effects(call: Call) -> Outcome<Response> {
 pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
     let (body, (log, stream)) = (call.records_body().await?, call.log()?);
     call.approve_action("import").await?;
-    call.check_end().await?;
+    let ends = call.expected_ends()?;
     let parse = |body: Vec<u8>| {
         CopiedState::parse(without_bom(&body)).map_err(|error| {
             let advice = "send the array that GET /v1/effects returns";
@@ -425,7 +458,7 @@ pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
     let (state, memory) = call.parse_document(body, parse).await?;
     log.call_alone(move |log| {
         let _held = memory;
-        adopt_effects(log, stream.as_deref(), &state)
+        adopt_effects(log, stream.as_deref(), &state, ends.as_deref())
     })
     .await?;
     Ok(StatusCode::NO_CONTENT.into_response())

@@ -1,8 +1,11 @@
-//! The table of all routes: each one's path, the rights and the freshness that it needs, its handler and its description.
+//! The table of all routes: each one's path, the rights and the freshness that it needs, the condition that it evaluates,
+//! its handler and its description.
 
 // The test reads `/proc`, and starts its own program again, which fails in an emulator.
 #[cfg(all(test, target_os = "linux", target_arch = "x86_64"))]
 mod body_tests;
+#[cfg(test)]
+mod condition_tests;
 
 use std::{collections::BTreeMap, iter, sync::LazyLock};
 
@@ -18,6 +21,7 @@ use super::{
     access, admission, book,
     call::{Answer, Call, Params},
     clustered::{self, Fresh},
+    conditions::Condition,
     durable::{self, summaries},
     health, json_response, openapi, page, positions, readers, records, removed, safeguards,
     settings, ship, tokens,
@@ -35,6 +39,7 @@ pub(super) struct Route {
     /// route public.
     rights: Option<&'static [Right]>,
     fresh: Fresh,
+    condition: Condition,
     handler: fn(Call) -> Answer,
     description: &'static str,
 }
@@ -50,12 +55,13 @@ const SUMMARIZE: Option<&[Right]> = Some(&[Right::Summarize]);
 const ADMIN: Option<&[Right]> = Some(&[Right::Admin]);
 
 macro_rules! routes {
-    ($($method:ident $path:literal $rights:ident $fresh:ident $handler:path, $description:literal;)*) => {
+    ($($method:ident $path:literal $rights:ident $fresh:ident $condition:ident $handler:path, $description:literal;)*) => {
         &[$(Route {
             method: Method::$method,
             path: $path,
             rights: $rights,
             fresh: Fresh::$fresh,
+            condition: Condition::$condition,
             handler: |call| Box::pin($handler(call)),
             description: $description,
         }),*]
@@ -64,60 +70,60 @@ macro_rules! routes {
 
 /// The routes below `/v1/` exist only on a server with streams.
 const REST: &[Route] = routes! {
-    GET    "/"                               READ           Log      book::read,        "Read a record";
-    POST   "/"                               APPEND         Any      book::append,      "Append a record";
-    GET    "/records"                        READ           Log      records::frames,   "Read records as they are stored";
-    GET    "/producers/{id}"                 APPEND_OR_READ Log      book::producer,    "Find the last record of a producer";
-    POST   "/producers/{id}/records"         APPEND         Any      ship::ship,        "Append the records of another log";
-    GET    "/healthz"                        PUBLIC         Any      health::health,    "Check whether the log takes appends";
-    GET    "/readyz"                         PUBLIC         Any      health::readiness, "Check whether to send requests here";
-    GET    "/metrics"                        ANY_TOKEN      Any      health::metrics,   "Get metrics for Prometheus";
-    GET    "/openapi.json"                   PUBLIC         Any      describe,          "Get this document";
-    GET    "/v1/metrics"                     ANY_TOKEN      Any      health::history,   "Get the last five minutes of the metrics that the console plots";
-    GET    "/v1/token"                       ANY_TOKEN      Any      tokens::describe,  "Get the name and the rights of the request's token";
-    POST   "/v1/tokens"                      ANY_TOKEN      Any      tokens::issue,     "Make a short-lived token";
-    GET    "/v1/streams"                     ANY_TOKEN      Any      durable::list,     "List the streams that the token may read";
-    GET    "/v1/changes"                     ANY_TOKEN      Any      durable::changes,  "Name the streams that have changed since a cursor";
-    PUT    "/v1/stream/{*name}"              CREATE         Any      durable::create,   "Create a stream";
-    POST   "/v1/stream/{*name}"              APPEND         Any      durable::append,   "Append messages";
-    GET    "/v1/stream/{*name}"              READ           Log      durable::read,     "Read messages";
-    HEAD   "/v1/stream/{*name}"              APPEND_OR_READ Peek     durable::head,     "Get the type and the end of a stream";
-    DELETE "/v1/stream/{*name}"              ADMIN          Any      durable::delete,   "Delete a stream";
-    GET    "/v1/settings/{*name}"            APPEND_OR_READ Peek     settings::read,    "Get a stream's retention and expiry";
-    PATCH  "/v1/settings/{*name}"            ADMIN          Peek     settings::change,  "Change a stream's retention or expiry";
-    GET    "/v1/removed"                     ANY_TOKEN      Any      removed::list,     "List the removed streams that are still kept";
-    POST   "/v1/removed/{*name}"             ADMIN          Any      removed::undelete, "Bring back a removed stream";
-    DELETE "/v1/removed/{*name}"             ADMIN          Any      removed::erase,    "Erase the removed streams of a name now";
-    GET    "/v1/follow"                      ANY_TOKEN      Any      durable::follow,   "Follow the streams in the query";
-    POST   "/v1/follow"                      ANY_TOKEN      Any      durable::follow_listed, "Follow the streams in the body";
-    GET    "/v1/records[/{*name}]"           READ           Log      records::read,     "Read records";
-    POST   "/v1/records[/{*name}]"           APPEND         Stream   records::append,   "Append records, all or none";
-    DELETE "/v1/records[/{*name}]"           ADMIN          Log      records::remove,   "Remove the records before, after or at an offset";
-    POST   "/v1/compact[/{*name}]"           ADMIN          Stream   records::compact,  "Keep only the latest record of each key";
-    POST   "/v1/producers/{id}/{*name}"      APPEND         Stream   ship::ship,        "Append the records of another log to a stream";
-    GET    "/v1/removals/{*name}"            READ           Metadata summaries::removals, "Get a stream's revision, gaps and summary";
-    GET    "/v1/summary/{*name}"             READ           Metadata summaries::read,   "Get a stream's summary";
-    PUT    "/v1/summary/{*name}"             SUMMARIZE      Metadata summaries::store,  "Replace a stream's first records by a summary";
-    DELETE "/v1/summary/{*name}"             SUMMARIZE      Metadata summaries::withdraw, "Withdraw a stream's summary";
-    GET    "/v1/effects[/{*name}]"           READ           Log      records::effects,  "Get the producer state and summary of removed records";
-    POST   "/v1/effects[/{*name}]"           ADMIN          Log      records::adopt,    "Import removed records' producer state and summary";
-    POST   "/v1/positions[/{*name}]"         APPEND         Stream   positions::exchange, "Store and get the positions of followed files";
-    GET    "/v1/info[/{*name}]"              APPEND_OR_READ Log      readers::info,     "Get offsets, segments and readers";
-    GET    "/v1/readers/{reader}[/{*name}]"  READ           Log      readers::position, "Get a reader's position";
-    PUT    "/v1/readers/{reader}[/{*name}]"  READ           Log      readers::store,    "Store a reader's position";
-    DELETE "/v1/readers/{reader}[/{*name}]"  READ           Log      readers::forget,   "Forget a reader";
+    GET    "/"                               READ           Log      Nothing  book::read,        "Read a record";
+    POST   "/"                               APPEND         Any      Nothing  book::append,      "Append a record";
+    GET    "/records"                        READ           Log      Nothing  records::frames,   "Read records as they are stored";
+    GET    "/producers/{id}"                 APPEND_OR_READ Log      Nothing  book::producer,    "Find the last record of a producer";
+    POST   "/producers/{id}/records"         APPEND         Any      Nothing  ship::ship,        "Append the records of another log";
+    GET    "/healthz"                        PUBLIC         Any      Nothing  health::health,    "Check whether the log takes appends";
+    GET    "/readyz"                         PUBLIC         Any      Nothing  health::readiness, "Check whether to send requests here";
+    GET    "/metrics"                        ANY_TOKEN      Any      Nothing  health::metrics,   "Get metrics for Prometheus";
+    GET    "/openapi.json"                   PUBLIC         Any      Nothing  describe,          "Get this document";
+    GET    "/v1/metrics"                     ANY_TOKEN      Any      Nothing  health::history,   "Get the last five minutes of the metrics that the console plots";
+    GET    "/v1/token"                       ANY_TOKEN      Any      Nothing  tokens::describe,  "Get the name and the rights of the request's token";
+    POST   "/v1/tokens"                      ANY_TOKEN      Any      Nothing  tokens::issue,     "Make a short-lived token";
+    GET    "/v1/streams"                     ANY_TOKEN      Any      Nothing  durable::list,     "List the streams that the token may read";
+    GET    "/v1/changes"                     ANY_TOKEN      Any      Nothing  durable::changes,  "Name the streams that have changed since a cursor";
+    PUT    "/v1/stream/{*name}"              CREATE         Any      IfAbsent durable::create,   "Create a stream";
+    POST   "/v1/stream/{*name}"              APPEND         Any      IfMatch  durable::append,   "Append messages";
+    GET    "/v1/stream/{*name}"              READ           Log      Nothing  durable::read,     "Read messages";
+    HEAD   "/v1/stream/{*name}"              APPEND_OR_READ Peek     Nothing  durable::head,     "Get the type and the end of a stream";
+    DELETE "/v1/stream/{*name}"              ADMIN          Any      IfMatch  durable::delete,   "Delete a stream";
+    GET    "/v1/settings/{*name}"            APPEND_OR_READ Peek     Nothing  settings::read,    "Get a stream's retention and expiry";
+    PATCH  "/v1/settings/{*name}"            ADMIN          Peek     IfMatch  settings::change,  "Change a stream's retention or expiry";
+    GET    "/v1/removed"                     ANY_TOKEN      Any      Nothing  removed::list,     "List the removed streams that are still kept";
+    POST   "/v1/removed/{*name}"             ADMIN          Any      Nothing  removed::undelete, "Bring back a removed stream";
+    DELETE "/v1/removed/{*name}"             ADMIN          Any      Nothing  removed::erase,    "Erase the removed streams of a name now";
+    GET    "/v1/follow"                      ANY_TOKEN      Any      Nothing  durable::follow,   "Follow the streams in the query";
+    POST   "/v1/follow"                      ANY_TOKEN      Any      Nothing  durable::follow_listed, "Follow the streams in the body";
+    GET    "/v1/records[/{*name}]"           READ           Log      Nothing  records::read,     "Read records";
+    POST   "/v1/records[/{*name}]"           APPEND         Stream   IfMatch  records::append,   "Append records, all or none";
+    DELETE "/v1/records[/{*name}]"           ADMIN          Log      IfMatch  records::remove,   "Remove the records before, after or at an offset";
+    POST   "/v1/compact[/{*name}]"           ADMIN          Stream   IfMatch  records::compact,  "Keep only the latest record of each key";
+    POST   "/v1/producers/{id}/{*name}"      APPEND         Stream   IfMatch  ship::ship,        "Append the records of another log to a stream";
+    GET    "/v1/removals/{*name}"            READ           Metadata Nothing  summaries::removals, "Get a stream's revision, gaps and summary";
+    GET    "/v1/summary/{*name}"             READ           Metadata Nothing  summaries::read,   "Get a stream's summary";
+    PUT    "/v1/summary/{*name}"             SUMMARIZE      Metadata IfMatch  summaries::store,  "Replace a stream's first records by a summary";
+    DELETE "/v1/summary/{*name}"             SUMMARIZE      Metadata IfMatch  summaries::withdraw, "Withdraw a stream's summary";
+    GET    "/v1/effects[/{*name}]"           READ           Log      Nothing  records::effects,  "Get the producer state and summary of removed records";
+    POST   "/v1/effects[/{*name}]"           ADMIN          Log      IfMatch  records::adopt,    "Import removed records' producer state and summary";
+    POST   "/v1/positions[/{*name}]"         APPEND         Stream   Nothing  positions::exchange, "Store and get the positions of followed files";
+    GET    "/v1/info[/{*name}]"              APPEND_OR_READ Log      Nothing  readers::info,     "Get offsets, segments and readers";
+    GET    "/v1/readers/{reader}[/{*name}]"  READ           Log      Nothing  readers::position, "Get a reader's position";
+    PUT    "/v1/readers/{reader}[/{*name}]"  READ           Log      Nothing  readers::store,    "Store a reader's position";
+    DELETE "/v1/readers/{reader}[/{*name}]"  READ           Log      Nothing  readers::forget,   "Forget a reader";
 };
 
 #[cfg(feature = "grpc")]
 const GRPC: &[Route] = routes! {
-    POST "/log.v1.Log/Produce"       APPEND    Any      grpc::produce,        "Append a record";
-    POST "/log.v1.Log/ProduceStream" APPEND    Any      grpc::produce_stream, "Append a stream of records";
-    POST "/log.v1.Log/Consume"       READ      Log      grpc::consume,        "Read a record";
-    POST "/log.v1.Log/ConsumeStream" READ      Log      grpc::consume_stream, "Follow the log";
-    POST "/log.v1.Log/GetServers"    ANY_TOKEN Any      grpc::get_servers,    "List the servers";
-    POST "/grpc.health.v1.Health/{method}"                    PUBLIC    Any      grpc::health,     "Check whether the log takes appends";
-    POST "/grpc.reflection.v1.ServerReflection/{method}"      ANY_TOKEN Any      grpc::reflection, "Describe the services";
-    POST "/grpc.reflection.v1alpha.ServerReflection/{method}" ANY_TOKEN Any      grpc::reflection, "Describe the services";
+    POST "/log.v1.Log/Produce"       APPEND    Any      Nothing  grpc::produce,        "Append a record";
+    POST "/log.v1.Log/ProduceStream" APPEND    Any      Nothing  grpc::produce_stream, "Append a stream of records";
+    POST "/log.v1.Log/Consume"       READ      Log      Nothing  grpc::consume,        "Read a record";
+    POST "/log.v1.Log/ConsumeStream" READ      Log      Nothing  grpc::consume_stream, "Follow the log";
+    POST "/log.v1.Log/GetServers"    ANY_TOKEN Any      Nothing  grpc::get_servers,    "List the servers";
+    POST "/grpc.health.v1.Health/{method}"                    PUBLIC    Any      Nothing  grpc::health,     "Check whether the log takes appends";
+    POST "/grpc.reflection.v1.ServerReflection/{method}"      ANY_TOKEN Any      Nothing  grpc::reflection, "Describe the services";
+    POST "/grpc.reflection.v1alpha.ServerReflection/{method}" ANY_TOKEN Any      Nothing  grpc::reflection, "Describe the services";
 };
 #[cfg(not(feature = "grpc"))]
 const GRPC: &[Route] = &[];
@@ -281,6 +287,7 @@ impl Route {
     fn begin(&self, mut call: Call) -> Outcome<Answer> {
         access::authorize(&mut call, self.rights.unwrap_or_default())?;
         safeguards::refuse_dry_run(&call.head)?;
+        self.condition.refuse_others(&call)?;
         let (fresh, handler) = (self.fresh, self.handler);
         let has_unused_body = !call.body.is_end_stream()
             && (self.method == Method::DELETE || self.path == "/v1/removed/{*name}");

@@ -32,7 +32,8 @@ pub(super) async fn change(mut call: Call) -> Outcome<Response> {
         call.approve(about, Messages::default(), &mut append_memory(0, 0).await?)
             .await?;
     }
-    call.check_end().await?;
-    let configure = move |streams: &Streams, name: &str| streams.configure(name, &change);
+    let ends = call.expected_ends()?;
+    let configure =
+        move |streams: &Streams, name: &str| streams.configure(name, &change, ends.as_deref());
     json(&call.with_claim(configure).await?)
 }

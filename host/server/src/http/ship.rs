@@ -29,7 +29,6 @@ use crate::{
     http::{
         call::{Call, append_memory},
         checks::{Batch, Checkable, batch_of},
-        durable::expected_ends,
         json,
         records::check_record,
     },
@@ -104,7 +103,6 @@ pub(super) async fn ship(mut call: Call) -> Outcome<Response> {
         call.review(stream, bytes).await?;
     }
     let memory = append_memory(bytes, bytes / FRAME_BYTES_MIN).await?;
-    let expected_ends = stream.as_ref().map(|_| expected_ends(&call.head.headers));
     let (name, is_json) = (
         source.name().map(str::to_owned),
         stream.as_ref().map(|it| it.is_json),
@@ -113,7 +111,7 @@ pub(super) async fn ship(mut call: Call) -> Outcome<Response> {
         source,
         author: call.author()?,
         after,
-        expected_ends: expected_ends.transpose()?.flatten(),
+        expected_ends: call.expected_ends()?,
         group_records_max: stream.map_or(0, |it| it.batch_records_max().min(GROUP_RECORDS_MAX)),
         frames: Bytes::new(),
         records: 0,

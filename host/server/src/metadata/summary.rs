@@ -131,6 +131,25 @@ pub(crate) fn remove_leftover(home: &Home) -> Result<()> {
     }
 }
 
+/// Fails if removing the records above `last` would withdraw the summary that ends at `summary`, although that is the
+/// only copy of the state below `lowest`.
+///
+/// # Errors
+///
+/// [`ErrorKind::Conflict`], with what to do.
+pub fn check_truncation(summary: Option<Offset>, lowest: Offset, last: Offset) -> Result<()> {
+    match summary {
+        Some(end) if lowest > Offset(0) && (lowest..end).contains(&last.next()) => {
+            let message = format!(
+                "this would delete the stream's summary, the only copy of the state below offset {lowest}; keep the records below {end}, \
+                 or first accept the loss with DELETE /v1/summary/NAME"
+            );
+            Err(Error::new(ErrorKind::Conflict, message))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Syncs the directory, so that even a failed write or withdrawal has a durable outcome. `remove` does the sync.
 pub(crate) fn settle(home: &Home) -> Result<()> {
     (home.backend.path()).map_or(Ok(()), |_| home.backend.remove(LEFTOVER))

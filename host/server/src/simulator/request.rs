@@ -172,8 +172,16 @@ impl Request {
             Change::Delete => to("DELETE", "stream", ""),
             Change::Append(append) => append.call(self.name, format),
             Change::RemoveBefore(offset) => to("DELETE", "records", &format!("?before={offset}")),
-            Change::Cut { end } => to("DELETE", "records", &format!("?after={}", end - 1)),
-            Change::Redact(offset) => to("DELETE", "records", &format!("?offset={offset}")),
+            Change::Cut { end } => to(
+                "DELETE",
+                "records",
+                &format!("?after={}&keep_state=false", end - 1),
+            ),
+            Change::Redact(offset) => to(
+                "DELETE",
+                "records",
+                &format!("?offset={offset}&keep_state=false"),
+            ),
             Change::Compact => to("POST", "compact", ""),
             Change::Summarize(it) => {
                 let history = if it.keeps_history {

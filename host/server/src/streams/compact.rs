@@ -10,7 +10,7 @@ use proglog_engine::joined::lost_race;
 use super::{Stream, policy::FOR_EVER_MS};
 use crate::{
     Engine, Outcome, Result, ServerError,
-    log::{Change, intact::past_gaps, rewritable},
+    log::{Change, Cursor, intact::past_gaps, rewritable},
     metadata::summary,
     storage::home::until_won,
 };
@@ -21,8 +21,13 @@ const EMPTY_SEGMENTS_KEPT: usize = 32;
 const MEMORY_BYTES: u64 = 32 << 20;
 
 impl Stream {
-    /// Compacts the stream. If it has automatic compaction, the active segment is included.
-    pub(crate) fn compact(&self, compaction: &Compaction) -> Outcome<Option<Compacted>> {
+    /// Compacts the stream. If it has automatic compaction, the active segment is included. If `ends` is given, fails
+    /// unless the stream ends at one of those cursors.
+    pub(crate) fn compact(
+        &self,
+        compaction: &Compaction,
+        ends: Option<&[Cursor]>,
+    ) -> Outcome<Option<Compacted>> {
         let (log, home) = (self.log(), self.file.home());
         let alone = log.pause_maintenance();
         until_won(|| {
@@ -33,7 +38,7 @@ impl Stream {
             if bounds.summary.is_some() {
                 compaction.tombstones_kept = Duration::from_millis(FOR_EVER_MS);
             }
-            log.mutate_alone(&alone, Change::Compact, |engine| {
+            log.mutate_at(&alone, ends, Change::Compact, |engine| {
                 let Some(joined) = rewritable(engine) else {
                     return engine.compact(&compaction);
                 };
@@ -76,7 +81,7 @@ impl Stream {
             .memory_bytes_max(MEMORY_BYTES)
             .tombstones_kept(Duration::from_secs(seconds))
             .now_ms(self.settings.clock.now_ms());
-        self.compact(&compaction)?;
+        self.compact(&compaction, None)?;
         let alone = log.pause_maintenance();
         let first_kept = log.inspect(|engine, bounds| {
             let summary = bounds.summary.and_then(|it| it.offset);

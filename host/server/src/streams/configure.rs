@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use super::{Ownership, Stream, Streams, policy::retention::Forecast};
 use crate::{
     Engine, Outcome, ServerError,
-    log::{Change, Need},
+    log::{Change, Cursor, Need},
     metadata::config::{Config, Expiry, StreamRetention},
     storage::home::until_won,
 };
@@ -124,11 +124,17 @@ impl SettingsChange {
 
 impl Streams {
     /// Changes a stream's settings durably, and enforces its new retention. Counts as a use of the stream. The caller
-    /// must have claimed the name.
-    pub(crate) fn configure(&self, name: &str, change: &SettingsChange) -> Outcome<Changeable> {
+    /// must have claimed the name. If `ends` is given, fails unless the stream ends at one of those cursors.
+    pub(crate) fn configure(
+        &self,
+        name: &str,
+        change: &SettingsChange,
+        ends: Option<&[Cursor]>,
+    ) -> Outcome<Changeable> {
         let stream = self.get_confirmed(name, Need::end())?;
         let (log, before) = (stream.log(), stream.current());
         let _in_use = (!change.is_dry_run).then(|| log.in_use());
+        log.check_end(ends)?;
         let mut given = Config::default();
         change.apply(&mut given);
         if given.expiry.at_ms().is_some_and(|it| it <= self.wall_ms()) {
@@ -151,8 +157,10 @@ impl Streams {
             .then(forecast)
             .and_then(Result::ok);
         let update = |_: &dyn Engine| stream.file.update(|it| change.apply(it));
-        let store =
-            || until_won(|| log.mutate(Change::Configure, update)).map(|_| stream.current());
+        let store = || {
+            until_won(|| log.mutate_at(&log.pause_maintenance(), ends, Change::Configure, update))
+                .map(|_| stream.current())
+        };
         match &self.ownership {
             Ownership::Standalone(standalone) => {
                 let retention = &standalone.space.with_space(store)?.retention;

@@ -6,7 +6,7 @@ use proglog::Offset;
 use tokio::sync::Semaphore;
 
 use super::{
-    Create, KeptStream, Pin, Stream, Streams,
+    Create, KeptStream, Pin, RedactionTerms, Stream, Streams,
     checks::Checker,
     clock::trace::Absence,
     clustered::Clustered,
@@ -160,24 +160,24 @@ impl Streams {
 
     /// Erases one record from a stream, from its descendants, and from the deleted relatives that `caller` administers.
     /// Withdraws their summaries that may contain it. Other relatives keep their copies. The result names only streams that
-    /// `caller` may know. With `keeps_state`, fails instead if such a summary is the only copy of its state.
+    /// `caller` may know.
     pub(crate) async fn redact(
         &self,
         stream: Arc<Stream>,
         offset: Offset,
-        keeps_state: bool,
+        terms: RedactionTerms,
         caller: Option<Arc<Caller>>,
     ) -> Outcome<Copies> {
         match &self.ownership {
             Ownership::Standalone(standalone) => {
                 Arc::clone(&standalone.redactions)
-                    .redact(stream, offset, keeps_state, caller)
+                    .redact(stream, offset, terms, caller)
                     .await
             }
             Ownership::Clustered(joined) => {
                 let visible = move |name: &str| caller.as_ref().is_none_or(|it| it.knows(name));
                 Arc::clone(joined)
-                    .redact(stream, offset, keeps_state, visible)
+                    .redact(stream, offset, terms, visible)
                     .await
             }
         }

@@ -14,9 +14,18 @@ use self::{
 use super::{Stream, summarize::SummaryKeeper};
 use crate::{
     Copies, Engine, ErrorKind, Outcome, Result, ServerError,
-    log::{Change, intact::is_damaged},
+    log::{Change, Cursor, intact::is_damaged},
     metadata::summary,
 };
+
+/// What a client demands of its redaction.
+#[derive(Clone)]
+pub(crate) struct RedactionTerms {
+    /// Whether to fail rather than withdraw a summary whose records are gone.
+    pub(crate) keeps_state: bool,
+    /// If given, the stream must end at one of these cursors.
+    pub(crate) ends: Option<Vec<Cursor>>,
+}
 
 /// How a server reads and redacts a record in one stream.
 pub(super) trait Redactor {
@@ -122,8 +131,18 @@ impl<'a> Redaction<'a> {
         self.record.is_some() || self.dependents.iter().any(|it| it.1.is_some())
     }
 
+    /// Fails unless the client's terms are met. Only the record that was read before this check is redacted, so a later
+    /// truncation cannot put another in its place.
+    pub(super) fn check(&mut self, terms: &RedactionTerms) -> Outcome<()> {
+        (self.family.members[0].log()).check_end(terms.ends.as_deref())?;
+        match terms.keeps_state {
+            true => self.check_state_stays(),
+            false => Ok(()),
+        }
+    }
+
     /// Fails if the redaction would withdraw a summary whose records are gone.
-    pub(super) fn check_state_stays(&mut self) -> Outcome<()> {
+    fn check_state_stays(&mut self) -> Outcome<()> {
         let (offset, mut names) = (self.offset, Vec::new());
         let reached = self.family.members[..1]
             .iter()
@@ -141,7 +160,7 @@ impl<'a> Redaction<'a> {
         }
         names.is_empty().then_some(()).ok_or_else(|| {
             let message = format!(
-                "this would delete the summary of {}, the only copy of the removed records' state; first store a corrected one with PUT /v1/summary/NAME?…&without={offset}",
+                "this would delete the summary of {}, the only copy of the removed records' state; first store a corrected one with PUT /v1/summary/NAME?…&without={offset}, or accept the loss with keep_state=false",
                 names.join(" and of ")
             );
             ServerError::protocol(409, "conflict", message)

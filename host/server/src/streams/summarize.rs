@@ -12,7 +12,7 @@ use super::{Stream, policy::begin_segment};
 use crate::{
     Engine, Home, Outcome, Result, ServerError,
     log::{Bounds, Change, Cursor, ServedLog, Summary, intact::store_bytes},
-    metadata::summary::{FILE, encode, moved, parse, read},
+    metadata::summary::{FILE, describe, encode, moved, parse, read},
     storage::home::until_won,
 };
 
@@ -27,6 +27,30 @@ pub(crate) struct Summarize {
     pub(crate) without: Option<Offset>,
     /// Set if the backend's check did not accept the request. Returned if the request is otherwise valid.
     pub(crate) objection: Option<ServerError>,
+    pub(crate) condition: Option<SummaryCondition>,
+}
+
+/// The condition of a change of the summary. It holds if any of its parts does.
+pub(crate) struct SummaryCondition {
+    /// Whether it is enough that the stream has a summary.
+    pub(crate) accepts_any: bool,
+    /// The ids that the summary may have.
+    pub(crate) ids: Vec<u64>,
+    /// The cursors at which the stream may end.
+    pub(crate) ends: Vec<Cursor>,
+}
+
+impl SummaryCondition {
+    fn check(&self, bounds: &Bounds) -> Outcome<()> {
+        let is_named = |it: &Summary| self.accepts_any || self.ids.contains(&it.id);
+        if bounds.summary.as_deref().is_some_and(is_named)
+            || self.ends.iter().any(|&it| bounds.is_end(it))
+        {
+            return Ok(());
+        }
+        let next = bounds.lives.cursor(bounds.end());
+        Err(ServerError::NotAtEnd { next })
+    }
 }
 
 /// Keeps this server from storing a summary of a stream, until it is dropped.
@@ -105,6 +129,7 @@ impl Stream {
         let cursor = until_won(|| -> Outcome<_> {
             let version = self.confirm_summary(&log)?;
             let cursor = log.inspect(|engine, bounds| {
+                (request.condition.iter()).try_for_each(|it| it.check(&bounds))?;
                 check_request(request, &bounds)?;
                 request.objection.clone().map_or(Ok(()), Err)?;
                 self.check_room_for_summary(engine, request, summary.bytes, &bounds)?;
@@ -138,6 +163,7 @@ impl Stream {
             let request = Summarize {
                 end: offset.into(),
                 objection: None,
+                condition: None,
                 revision: Some(bounds.revision),
                 keeps_history: true,
                 without: None,
@@ -175,6 +201,34 @@ impl Stream {
     ) -> Outcome<()> {
         let remove = |_: &dyn Engine| self.file.home().backend.remove(FILE);
         (log.mutate_alone(alone, Change::WithdrawSummary, remove)).map(drop)
+    }
+
+    /// Like [`Stream::withdraw_summary`], but only the summary for which `condition` holds.
+    pub(crate) fn withdraw_summary_if(
+        &self,
+        log: &ServedLog,
+        alone: &MutexGuard<'_, ()>,
+        condition: &SummaryCondition,
+    ) -> Outcome<()> {
+        let home = self.file.home();
+        until_won(|| {
+            log.confirm_now(true)?;
+            let bounds = log.inspect_anyway(|_, bounds| Ok(bounds))?;
+            condition.check(&bounds)?;
+            let remove = |_: &dyn Engine| {
+                let Some(joined) = home.joined() else {
+                    return home.backend.remove(FILE);
+                };
+                // Another server may have stored a summary since the check. One that the stream does not show is outdated.
+                let (version, seen) = (joined.version()?, bounds.summary.as_ref().map(|it| it.id));
+                let is_shown = |it: &Summary| it.offset.is_none_or(|it| it >= bounds.lowest);
+                match describe(home)?.filter(is_shown).map(|it| it.id) == seen {
+                    true => joined.remove_if(FILE, version),
+                    false => Err(lost_race()),
+                }
+            };
+            (log.mutate_alone(alone, Change::WithdrawSummary, remove)).map(drop)
+        })
     }
 
     /// Copies the summary to a fork whose fork offset `end` is at or after the summary's offset. An earlier fork cannot

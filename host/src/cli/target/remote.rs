@@ -108,8 +108,7 @@ impl Target for Remote {
     fn redact(&self, offset: Offset, keeps_state: bool) -> Result<Copies> {
         // Do not open a stream's log: that fails for a removed stream, which its server may still keep.
         Ok(match self.stream() {
-            Ok(stream) if keeps_state => stream.redact_keeping_state(offset),
-            Ok(stream) => stream.redact(offset),
+            Ok(stream) => stream.redact(offset, keeps_state),
             Err(_) => self.log()?.redact_and_list(offset),
         }?)
     }

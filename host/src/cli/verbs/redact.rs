@@ -23,8 +23,8 @@ use crate::cli::{
 /// Afterwards, no file of the log contains the record's bytes. The record's offset becomes a gap; all other offsets
 /// stay the same. The command rewrites the record's segment, so it needs free disk space for one segment.
 ///
-/// A stream loses its summary if that may contain the record. If the summarized records are gone, the command asks first on a
-/// terminal. To keep the summary, first store a corrected one with `without=OFFSET` in the query.
+/// A stream loses its summary if that may contain the record. If the summarized records are gone, the command asks
+/// first on a terminal, and otherwise fails. To keep the summary, first store a corrected one with `without=OFFSET` in the query.
 /// To find the offset, use `proglog tail --offsets`.
 ///
 /// Copies keep the record: snapshots, exports and backups. Redact it in every snapshot, fork by fork, even if the
@@ -45,9 +45,9 @@ pub(crate) struct Redact {
     /// Offset of the record
     #[arg(value_parser = parse_offset)]
     offset: Offset,
-    /// Fail rather than delete a summary whose records are gone
-    #[arg(long)]
-    keep_state: bool,
+    /// Do not ask before deleting a summary whose records are gone: fail, or with `=false`, delete it
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    keep_state: Option<bool>,
     /// Print the summary as JSON
     ///
     /// The format is {"redacted":41,"copies_left":false}. If other streams have the record, `copies_in` lists those
@@ -67,24 +67,18 @@ impl Redact {
         Ok(ExitCode::SUCCESS)
     }
 
-    fn is_careful(&self) -> bool {
-        self.keep_state || !self.json && io::stdin().is_terminal() && io::stderr().is_terminal()
-    }
-
     /// Redacts the record. If that would lose the only copy of a state, asks on the terminal first.
     fn redact(&self, target: &dyn Target) -> Result<Copies, Failure> {
-        let error = match target.redact(self.offset, self.is_careful()) {
-            Err(error) if self.is_careful() && !self.keep_state => error,
+        let mut error = match target.redact(self.offset, self.keep_state.unwrap_or(true)) {
+            Err(error) if error.kind == "conflict" => error,
             redacted => return redacted,
         };
-        match error.kind {
-            // Servers up to 0.4.0 do not know the demand.
-            _ if error.status() == Some(400) => note(
-                "this server cannot tell whether that would delete a summary, the only copy of removed records' state",
-            ),
-            "conflict" => note(&error.message),
-            _ => return Err(error),
+        error.message = (error.message).replace("keep_state=false", "--keep-state=false");
+        let can_ask = !self.json && io::stdin().is_terminal() && io::stderr().is_terminal();
+        if self.keep_state.is_some() || !can_ask {
+            return Err(error);
         }
+        note(&error.message);
         note("redact anyway, and lose that state? [y/N]");
         let mut answer = String::new();
         io::stdin().read_line(&mut answer)?;

@@ -5,7 +5,10 @@ use std::{ops::Range, path::PathBuf, process::ExitCode, time::Duration};
 use clap::Args;
 use proglog::{Offset, Retention, SegmentSummary};
 use proglog_engine::wire::CLOSED_HEADER;
-use proglog_host::{Engine, ErrorKind, metadata::Truncation};
+use proglog_host::{
+    Engine, ErrorKind,
+    metadata::{Truncation, check_truncation},
+};
 
 use crate::cli::{
     failure::{Done, Failure},
@@ -65,6 +68,7 @@ struct Limit {
     /// Remove all records above this offset
     ///
     /// Later appends reuse the removed offsets. To empty a log that begins above 0, give its lowest offset minus 1.
+    /// Fails rather than delete a stream's summary whose records are gone.
     #[arg(long, value_name = "OFFSET", value_parser = parse_offset)]
     after: Option<Offset>,
     /// Remove the oldest segments while the log is larger than this
@@ -94,6 +98,9 @@ impl Truncate {
             note("could not check whether this removes a summary");
             None
         });
+        if let Truncation::After(last) = truncation {
+            check_truncation(summary_end, before.start, last)?;
+        }
         let after = if self.dry_run {
             predict(target, &*log, truncation, &before, &segments)?
         } else {

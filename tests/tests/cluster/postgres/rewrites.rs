@@ -69,7 +69,10 @@ fn a_redaction_reaches_forks_summaries_and_the_caches_of_other_servers() {
         "lowest_offset": 0, "next_offset": 3, "copies_left": true, "copies_in": ["source"],
         "summary_withdrawn": true, "history_gone": true,
     });
-    assert_eq!(a.json("DELETE /v1/records/s?offset=1", ""), expected);
+    assert_eq!(
+        a.json("DELETE /v1/records/s?offset=1&keep_state=false", ""),
+        expected
+    );
     assert_eq!(b.json("GET /v1/stream/leaf", ""), json!([0, 2]));
     assert_eq!(b.ask(&late_summary, &[], r#""secret""#).0, 412);
     assert_eq!(copies(&postgres, "secret"), "1");

@@ -26,7 +26,7 @@ use crate::{
     limits::budget::{BUDGET, Charged},
     log::{Bounds, Cursor, Messages, Redacted, Start, Summary},
     metadata::gaps::Gap,
-    streams::{Stream, Summarize},
+    streams::{Stream, Summarize, SummaryCondition},
 };
 
 /// The most gaps in one answer.
@@ -198,9 +198,9 @@ pub(in crate::http) async fn store(mut call: Call) -> Outcome<Response> {
         keeps_history: history.is_some() || without.is_some(),
         without,
         objection: None,
+        condition: condition(&call)?,
     };
     let stream = call.stream()?;
-    check_condition(&mut call, &stream).await?;
     call.review(&stream, body.0.len()).await?;
     let (log, mut memory) = (stream.log(), append_memory(body.0.len(), 1).await?);
     let (in_use, streams) = (log.in_use(), Arc::clone(call.server.streams()?));
@@ -218,20 +218,23 @@ pub(in crate::http) async fn store(mut call: Call) -> Outcome<Response> {
     json(&SummaryJson::new(&summary, next))
 }
 
-/// Fails unless `If-Match`, if the request has it, names the present summary or the stream's end.
-async fn check_condition(call: &mut Call, stream: &Stream) -> Outcome<()> {
-    if !call.head.headers.contains_key(header::IF_MATCH) {
-        return Ok(());
-    }
-    let summary = stream.log().bounds().await?.summary;
-    let is_named = |it: Arc<Summary>| {
-        let id = format!("{:x}", it.id);
-        elements(&call.head.headers, header::IF_MATCH).any(|tag| tag.trim_matches('"') == id)
+/// Parses `If-Match`, which may name summaries and ends of the stream.
+fn condition(call: &Call) -> Outcome<Option<SummaryCondition>> {
+    let headers = &call.head.headers;
+    let tags = || elements(headers, header::IF_MATCH).map(|it| it.trim_matches('"'));
+    let ids = Vec::from_iter(tags().filter_map(|it| u64::from_str_radix(it, 16).ok()));
+    let ends = match call.expected_ends() {
+        // An id without quotes is no offset.
+        Err(_) if !ids.is_empty() => None,
+        ends => ends?,
     };
-    match summary.is_some_and(is_named) {
-        true => Ok(()),
-        false => call.check_end().await,
-    }
+    Ok(headers
+        .contains_key(header::IF_MATCH)
+        .then(|| SummaryCondition {
+            accepts_any: tags().any(|it| it == "*"),
+            ids,
+            ends: ends.unwrap_or_default(),
+        }))
 }
 
 pub(in crate::http) async fn withdraw(mut call: Call) -> Outcome<Response> {
@@ -240,9 +243,15 @@ pub(in crate::http) async fn withdraw(mut call: Call) -> Outcome<Response> {
     let log = stream.log();
     let _in_use = log.in_use();
     call.approve_action("withdraw").await?;
-    check_condition(&mut call, &stream).await?;
+    let condition = condition(&call)?;
     log.call_alone(move |log| {
-        streams.with_space(|| stream.withdraw_summary(log, &log.pause_maintenance()))
+        streams.with_space(|| {
+            let alone = log.pause_maintenance();
+            match &condition {
+                Some(condition) => stream.withdraw_summary_if(log, &alone, condition),
+                None => stream.withdraw_summary(log, &alone),
+            }
+        })
     })
     .await?;
     Ok(StatusCode::NO_CONTENT.into_response())

@@ -38,10 +38,13 @@ impl ServedLog {
         self.mutate_at(alone, None, change, apply)
     }
 
-    /// Fails unless the log ends at one of these cursors.
-    pub(crate) fn check_end(&self, ends: &[Cursor]) -> Outcome<()> {
+    /// If `ends` is given, fails unless the log ends at one of those cursors.
+    pub(crate) fn check_end(&self, ends: Option<&[Cursor]>) -> Outcome<()> {
+        if ends.is_none() {
+            return Ok(());
+        }
         self.confirm_now(false)?;
-        self.locked(|it| it.check_end(Some(ends)))
+        self.locked(|it| it.check_end(ends))
     }
 
     /// Like [`ServedLog::mutate_alone`]. If `ends` is given, fails unless the log ends at one of those cursors.

@@ -157,8 +157,16 @@ impl Request {
                 to("GET", "stream", format!("?offset={offset}"))
             }
             Action::Delete => to("DELETE", "stream", String::new()),
-            Action::Cut(end) => to("DELETE", "records", format!("?after={}", end - 1)),
-            Action::Redact(offset) => to("DELETE", "records", format!("?offset={offset}")),
+            Action::Cut(end) => to(
+                "DELETE",
+                "records",
+                format!("?after={}&keep_state=false", end - 1),
+            ),
+            Action::Redact(offset) => to(
+                "DELETE",
+                "records",
+                format!("?offset={offset}&keep_state=false"),
+            ),
         }
     }
 

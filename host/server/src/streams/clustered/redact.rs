@@ -24,7 +24,7 @@ use crate::{
     streams::{
         Stream,
         redact::{
-            Redaction, Redactor,
+            Redaction, RedactionTerms, Redactor,
             family::Family,
             intent::{current_intent, is_erased, of_another_stream, unless_unreadable},
             is_summarized, withdraw_summary,
@@ -37,7 +37,7 @@ impl Clustered {
         self: Arc<Self>,
         stream: Arc<Stream>,
         offset: Offset,
-        keeps_state: bool,
+        terms: RedactionTerms,
         visible: impl Fn(&str) -> bool + Send + 'static,
     ) -> Outcome<Copies> {
         if !self.home().backend.can_rewrite() {
@@ -50,7 +50,7 @@ impl Clustered {
         );
         log.call(move |_| {
             let _claim = claim;
-            self.redact_alone(&stream, offset, keeps_state, visible)
+            self.redact_alone(&stream, offset, &terms, visible)
         })
         .await
     }
@@ -60,7 +60,7 @@ impl Clustered {
         &self,
         stream: &Arc<Stream>,
         offset: Offset,
-        keeps_state: bool,
+        terms: &RedactionTerms,
         visible: impl Fn(&str) -> bool,
     ) -> Outcome<Copies> {
         let (copies, done) = until_won(|| -> Outcome<_> {
@@ -76,9 +76,7 @@ impl Clustered {
                 .map_err(of_another_stream)?;
             let mut redaction = Redaction::begin(Family::new(self, &family), offset, &visible)?;
             redaction.find_copies(|_| true, |_| false)?;
-            if keeps_state {
-                redaction.check_state_stays()?;
-            }
+            redaction.check(terms)?;
             // Always store the intent, because another server may create a fork at any time.
             if !replace_intent(stream, None, Some(&current_intent(stream, offset)?))? {
                 return Err(lost_race().into());

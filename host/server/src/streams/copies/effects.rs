@@ -8,7 +8,7 @@ use proglog_engine::joined::{Mark, lost_race};
 use crate::{
     Engine, Home, Outcome, Result, ServerError,
     log::{
-        Change, OffsetRange, ServedLog,
+        Change, Cursor, OffsetRange, ServedLog,
         intact::{is_absent, store_bytes},
     },
     metadata::{
@@ -54,6 +54,7 @@ pub(crate) fn adopt_effects(
     log: &ServedLog,
     stream: Option<&Stream>,
     state: &CopiedState,
+    ends: Option<&[Cursor]>,
 ) -> Outcome<()> {
     let home = log.home().ok_or(ServerError::NoSuchStream)?;
     let own = own_start(stream);
@@ -66,7 +67,8 @@ pub(crate) fn adopt_effects(
     };
     until_won(|| {
         let tip = log.confirm_now(false)?;
-        log.mutate(Change::ReplaceState, adopt)?.transpose()?;
+        log.mutate_at(&log.pause_maintenance(), ends, Change::ReplaceState, adopt)?
+            .transpose()?;
         // Retry if another server has appended meanwhile: it may write a later checkpoint without the effects.
         tip.map_or(Ok(()), |tip| {
             log.clustered()?.mark(Mark::Reload, Some(tip.version))

@@ -34,7 +34,7 @@ use crate::{
     streams::{
         Settings, Stream,
         redact::{
-            Redaction, Redactor,
+            Redaction, RedactionTerms, Redactor,
             family::Family,
             intent::{current_intent, of_another_stream},
             is_summarized, withdraw_summary,
@@ -84,7 +84,7 @@ impl Redactions {
         self: Arc<Self>,
         stream: Arc<Stream>,
         offset: Offset,
-        keeps_state: bool,
+        terms: RedactionTerms,
         caller: Option<Arc<Caller>>,
     ) -> Outcome<Copies> {
         let log = stream.log();
@@ -92,6 +92,7 @@ impl Redactions {
         while began.elapsed() < WAIT_MAX {
             let mut claim = self.registry.claims.claim(&names).await?;
             let (this, stream, caller) = (self.clone(), stream.clone(), caller.clone());
+            let terms = terms.clone();
             let redact = move |_: &_| {
                 // Wait for the whole comparison: a restore may have put a fork in the place of another stream.
                 this.loader.load_catalog(Stage::Compared)?;
@@ -110,7 +111,7 @@ impl Redactions {
                 if (stream.file.get().redacting.as_ref()).is_some_and(|it| it.offset != offset) {
                     this.finish_in_family(&family).map_err(of_another_stream)?;
                 }
-                this.redact_in_family(&family, offset, keeps_state, caller.as_deref())
+                this.redact_in_family(&family, offset, &terms, caller.as_deref())
                     .map(Ok)
             };
             match log.call(redact).await? {
@@ -183,7 +184,7 @@ impl Redactions {
         &self,
         members: &[Arc<Stream>],
         offset: Offset,
-        keeps_state: bool,
+        terms: &RedactionTerms,
         caller: Option<&Caller>,
     ) -> Outcome<Copies> {
         let visible = |name: &str| caller.is_none_or(|it| it.knows(name));
@@ -204,9 +205,7 @@ impl Redactions {
                     || is_descendant(&it.current(), &stream.current(), offset)
             },
         )?;
-        if keeps_state {
-            redaction.check_state_stays()?;
-        }
+        redaction.check(terms)?;
         // Refuse before storing an intent that could never be finished.
         if redaction.removes_records() && !self.settings.home.backend.can_rewrite() {
             let message = "NATS cannot remove a single record; copy the log to a directory with `proglog mirror --from`, and do it there";

@@ -27,8 +27,8 @@ use crate::{
         home::{directory_name, disk::Guard, is_hashed, until_won},
     },
     streams::{
-        Changeable, CopiedState, Create, ForkFrom, Listed, Ownership, Selection, SettingsChange,
-        Standalone, Stream, adopt_effects, clustered::Clustered,
+        Changeable, CopiedState, Create, ForkFrom, Listed, Ownership, RedactionTerms, Selection,
+        SettingsChange, Standalone, Stream, adopt_effects, clustered::Clustered,
     },
     tools::{journal::check_server, verify::DISK},
 };
@@ -242,7 +242,9 @@ impl DirectStreams {
     pub fn configure(&self, name: &str, patch: &Map<String, Value>) -> Result<Value> {
         let settings = plain(match patch.is_empty() {
             true => self.get(name).map(|it| Changeable::of(&it)),
-            false => SettingsChange::parse(patch).and_then(|it| self.streams.configure(name, &it)),
+            false => {
+                SettingsChange::parse(patch).and_then(|it| self.streams.configure(name, &it, None))
+            }
         })?;
         Ok(json!(settings))
     }
@@ -286,7 +288,7 @@ impl DirectStreams {
     pub fn compact(&self, name: Option<&str>, compaction: &Compaction) -> Result<Compacted> {
         plain(match name {
             Some(name) => plain(self.get(name))?
-                .compact(compaction)
+                .compact(compaction, None)
                 .map(Option::unwrap_or_default),
             None => self.mutate(None, Change::Compact, |it| it.compact(compaction)),
         })
@@ -311,7 +313,11 @@ impl DirectStreams {
             .enable_time()
             .build();
         let runtime = runtime.map_err(|it| Error::new(ErrorKind::Io, it.to_string()))?;
-        let redacted = runtime.block_on(self.streams.redact(stream, offset, keeps_state, None));
+        let terms = RedactionTerms {
+            keeps_state,
+            ends: None,
+        };
+        let redacted = runtime.block_on(self.streams.redact(stream, offset, terms, None));
         plain(redacted).map_err(|error| match error.kind() {
             ErrorKind::Refused if keeps_state => Error::new(ErrorKind::Conflict, error.to_string()),
             _ => error,
@@ -321,7 +327,7 @@ impl DirectStreams {
     /// Like [`Engine::adopt_effects`].
     pub fn adopt_effects(&self, name: Option<&str>, json: &str) -> Result<()> {
         let (state, (log, stream)) = (CopiedState::parse(json.as_bytes())?, plain(self.log(name))?);
-        plain(adopt_effects(&log, stream.as_deref(), &state))
+        plain(adopt_effects(&log, stream.as_deref(), &state, None))
     }
 
     /// Loads a log. If a database has lost commits, this starts a new incarnation of the stream, so that clients can

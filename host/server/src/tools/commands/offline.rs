@@ -194,7 +194,7 @@ pub fn redact_record(
         && summary::describe(&home_at(directory))?
             .is_some_and(|it| summary::may_contain(&it, log, offset))
     {
-        let message = "this would delete the stream's summary, the only copy of the removed records' state; first store a corrected one";
+        let message = "this would delete the stream's summary, the only copy of the removed records' state; first store a corrected one, or accept the loss with keep_state=false";
         return Err(Error::new(ErrorKind::Conflict, message));
     }
     let record = log.read(offset).ok();
