@@ -53,7 +53,9 @@ fn a_summary_replaces_history_and_survives_a_kill(store: &dyn Store) {
         server
             .ask("PUT /v1/stream/b", &[("stream-compact", "key")], "")
             .0,
-        server.ask("DELETE /v1/records/a?offset=1", &[], "").0,
+        server
+            .ask("DELETE /v1/records/a?offset=1&keep_state=false", &[], "")
+            .0,
     ];
     assert_eq!(
         rewrites,
@@ -65,7 +67,7 @@ fn a_summary_replaces_history_and_survives_a_kill(store: &dyn Store) {
     );
     assert!(
         server
-            .ok("DELETE /v1/records/a?offset=0", "")
+            .ok("DELETE /v1/records/a?offset=0&keep_state=false", "")
             .contains("summary_withdrawn")
     );
     assert_eq!(server.ask("GET /v1/summary/a", &[], "").0, 404);
