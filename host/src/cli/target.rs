@@ -97,8 +97,8 @@ pub(crate) trait Target {
     fn tombstone_seconds(&self) -> Result<Option<u64>>;
     /// Returns the offset at which a stream's summary ends. The summary is invalid if that is outside the log.
     fn summary_offset(&self) -> Result<Option<Offset>>;
-    /// Call [`Target::require_log`] first.
-    fn truncate(&self, truncation: Truncation) -> Result<()>;
+    /// Call [`Target::require_log`] first. With `keeps_state`, a server refuses to delete the only copy of a state.
+    fn truncate(&self, truncation: Truncation, keeps_state: bool) -> Result<()>;
     /// Call [`Target::require_log`] first.
     fn compact(&self, compaction: &Compaction) -> Result<Compacted>;
     /// Like [`DirectStreams::redact`].

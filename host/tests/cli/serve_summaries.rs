@@ -221,10 +221,17 @@ fn no_change_deletes_the_only_copy_of_a_state_unasked(engine: &str) {
     site.ok("POST /v1/removed/s", "");
     site.stop();
     let (code, said) = site.run("truncate", &[&site.file("s", ""), &"--after=2"]);
-    assert!(code != 0 && said.contains("only copy"), "{said}");
+    assert!(code != 0 && said.contains("--keep-state=false"), "{said}");
     site.start();
     assert_eq!(summary(&site, "s").as_deref(), Some("4"));
-    site.ok("DELETE /v1/records/s?after=2&keep_state=false", "");
+    assert_eq!(
+        site.run(
+            "truncate",
+            &[&site.url("s"), &"--after=2", &"--keep-state=false"]
+        )
+        .0,
+        0
+    );
     assert_eq!(summary(&site, "s"), None);
 }
 

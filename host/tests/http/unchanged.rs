@@ -10,6 +10,7 @@ use crate::{program::on_both_engines, server::request, streams::Logs};
 
 on_both_engines!(
     a_live_reader_gets_a_split_character_whole,
+    text_may_be_split_anywhere_and_read_from_any_message,
     text_that_is_not_utf8_is_delivered_unchanged_or_ends_the_events,
 );
 
@@ -61,13 +62,40 @@ fn a_live_reader_gets_a_split_character_whole(engine: &str) {
                 events += str::from_utf8(&bytes).unwrap();
             }
         };
-        read_until("upToDate");
+        read_until("smile");
         append(&logs, "POST", &[TEXT], b"\x98");
         append(&logs, "POST", &[TEXT, CLOSED], b"\x80!");
         read_until("streamClosed");
         assert!(!events.contains("base64"), "{events}");
         let text = data_of(&events, "data").concat() + str::from_utf8(&followed(&events)).unwrap();
         assert_eq!(text, "a smile 😀!");
+    }
+}
+
+fn text_may_be_split_anywhere_and_read_from_any_message(engine: &str) {
+    for (characters, piece_bytes) in [(20, 1), (20, 4), (700_000, 190_000)] {
+        let (mut logs, text) = (
+            Logs::new(engine, StreamLimits::default()),
+            "€".repeat(characters),
+        );
+        append(&logs, "PUT", &[TEXT], b"");
+        for piece in text.as_bytes().chunks(piece_bytes) {
+            append(&logs, "POST", &[TEXT], piece);
+        }
+        append(&logs, "POST", &[CLOSED], b"");
+        let events =
+            |logs: &Logs, path| data_of(&logs.ask("GET", path, &[], "").1, "data").concat();
+        let second = "/v1/stream/s?offset=0000000000000000_0000000000000001&live=sse";
+        for _ in 0..2 {
+            assert!(events(&logs, EVENTS) == text);
+            assert!(events(&logs, second) == text[piece_bytes / 3 * 3..]);
+            assert!(!logs.ask("GET", FOLLOW, &[], "").1.contains("base64"));
+            logs.restart();
+        }
+        // The rest of a character whose beginning is gone is left out.
+        logs.json("DELETE", "/v1/records/s?offset=0", "");
+        assert!(events(&logs, second) == text[piece_bytes.next_multiple_of(3)..]);
+        assert!(events(&logs, EVENTS) == text[piece_bytes.next_multiple_of(3)..]);
     }
 }
 
@@ -84,6 +112,25 @@ fn text_that_is_not_utf8_is_delivered_unchanged_or_ends_the_events(engine: &str)
         let events = logs.ask("GET", EVENTS, &[], "").1;
         assert_eq!(data_of(&events, "data"), ["in "]);
         assert!(data_of(&events, "error")[0].contains("not UTF-8"));
+    }
+}
+
+#[test]
+fn a_byte_that_only_seemed_to_begin_a_character_is_not_dropped() {
+    for (headers, next) in [(&[CLOSED][..], ""), (&[TEXT, CLOSED], "!")] {
+        let logs = Logs::new("native", StreamLimits::default());
+        append(&logs, "PUT", &[TEXT], b"caf\xe9");
+        append(&logs, "POST", headers, next.as_bytes());
+        let start = "offset=0000000000000000_0000000000000001";
+        let events = logs
+            .ask("GET", &format!("/v1/follow?stream=s&{start}"), &[], "")
+            .1;
+        assert_eq!(followed(&events), [b"\xe9", next.as_bytes()].concat());
+        assert_eq!(
+            logs.ask("GET", &format!("/v1/stream/s?{start}&live=sse"), &[], "")
+                .0,
+            400
+        );
     }
 }
 

@@ -273,6 +273,13 @@ impl RemoteStream {
         (self.connection).json(Method::DELETE, "records", &query, &[])
     }
 
+    /// Removes the records above `last`, even if that withdraws a summary whose records are gone.
+    pub fn truncate_losing_state(&self, last: Offset) -> Result<()> {
+        let query = format!("?after={last}&keep_state=false");
+        let removed = self.connection.json(Method::DELETE, "records", &query, &[]);
+        removed.map(|_: Value| ())
+    }
+
     /// Erases the records of all removed streams of this name.
     pub fn erase_removed(&self) -> Result<()> {
         self.connection.change(Method::DELETE, "removed", &[])

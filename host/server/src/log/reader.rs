@@ -6,6 +6,7 @@ mod last;
 mod live;
 mod positions;
 mod read;
+mod text;
 
 use std::{
     ops::Range,
@@ -15,10 +16,10 @@ use std::{
     },
 };
 
-use proglog::Offset;
+use proglog::{Frame, Offset};
 
 pub use self::last::first_of_last;
-use self::{chunk::Rendering, live::Audience};
+use self::{chunk::Rendering, live::Audience, text::Text};
 pub(crate) use self::{
     chunk::{Chunk, Format, Stored},
     positions::{FILE as READERS_FILE, Position, ReaderQuota, Readers, store_position},
@@ -129,12 +130,38 @@ impl Reader {
         if next < offsets.end && bytes_max < read.bytes_max {
             return None;
         }
+        let text = (format.is_text()).then(|| self.text_after(None, bounds.lowest..offsets.start));
         let mut chunk = Rendering::new(format, bounds, offsets, read.bytes_max);
+        if let Some(text) = text {
+            chunk.begin_text(text.ok()?);
+        }
         Some(
             chunk
                 .add_frames(frames)
                 .and_then(|()| chunk.finish(skipped)),
         )
+    }
+
+    /// Calls [`Text::after`]. Without an engine, fails if a record that it needs is not in the tail.
+    fn text_after(
+        &self,
+        engine: Option<&dyn Engine>,
+        earlier: Range<Offset>,
+    ) -> Outcome<(Text, Vec<u8>)> {
+        Text::after(earlier, |offset| {
+            let (mut frames, _) = self.view.borrow().tail.read(offset..offset.next(), 0);
+            let record = match frames.next_frame() {
+                Some(Ok(Frame::Record(record))) => Ok(record),
+                _ => engine.ok_or(ServerError::Busy)?.read(offset),
+            };
+            match record {
+                Ok(record) => Ok(Some(text::end_of(record.value()).to_vec())),
+                Err(error) => match error.kind() {
+                    ErrorKind::Gap | ErrorKind::OffsetOutOfRange | ErrorKind::Corrupt => Ok(None),
+                    _ => Err(error.into()),
+                },
+            }
+        })
     }
 
     /// Returns the offsets that a read may return, and the number of offsets that its named reader has missed. `files`
@@ -202,7 +229,11 @@ impl Reader {
             return Ok(None);
         };
         let lives = Arc::clone(&bounds.lives);
+        let text = (format.is_text()).then(|| self.text_after(Some(engine), bounds.lowest..from));
         let mut chunk = Rendering::new(format, bounds, from..end, read.bytes_max);
+        if let Some(text) = text {
+            chunk.begin_text(text?);
+        }
         let added = match read.scope {
             Scope::OneRecord => (engine.read(from).map_err(ServerError::from))
                 .and_then(|record| chunk.add_record(&record.as_borrowed())),

@@ -142,7 +142,7 @@ pub fn check_truncation(summary: Option<Offset>, lowest: Offset, last: Offset) -
         Some(end) if lowest > Offset(0) && (lowest..end).contains(&last.next()) => {
             let message = format!(
                 "this would delete the stream's summary, the only copy of the state below offset {lowest}; keep the records below {end}, \
-                 or first accept the loss with DELETE /v1/summary/NAME"
+                 or accept the loss with keep_state=false"
             );
             Err(Error::new(ErrorKind::Conflict, message))
         }

@@ -91,11 +91,14 @@ impl Target for Remote {
         Ok(self.stream().map_or(Ok(None), |it| it.summary_offset())?)
     }
 
-    fn truncate(&self, truncation: Truncation) -> Result<()> {
+    fn truncate(&self, truncation: Truncation, keeps_state: bool) -> Result<()> {
         let log = self.log()?;
         Ok(match truncation {
             Truncation::Expired { age_max, .. } => {
                 log.enforce_retention_with(&Retention::new().age_max(age_max), None)
+            }
+            Truncation::After(last) if !keeps_state && let Ok(stream) = self.stream() => {
+                stream.truncate_losing_state(last)
             }
             _ => truncation.apply(&log),
         }?)

@@ -460,7 +460,7 @@ impl Target for Storage {
         }
     }
 
-    fn truncate(&self, truncation: Truncation) -> Result<()> {
+    fn truncate(&self, truncation: Truncation, _: bool) -> Result<()> {
         self.remove(
             self.engine.kind(),
             |streams, name| streams.truncate(name, truncation),

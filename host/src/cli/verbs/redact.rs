@@ -69,11 +69,10 @@ impl Redact {
 
     /// Redacts the record. If that would lose the only copy of a state, asks on the terminal first.
     fn redact(&self, target: &dyn Target) -> Result<Copies, Failure> {
-        let mut error = match target.redact(self.offset, self.keep_state.unwrap_or(true)) {
-            Err(error) if error.kind == "conflict" => error,
+        let error = match target.redact(self.offset, self.keep_state.unwrap_or(true)) {
+            Err(error) if error.kind == "conflict" => name_the_flag(error),
             redacted => return redacted,
         };
-        error.message = (error.message).replace("keep_state=false", "--keep-state=false");
         let can_ask = !self.json && io::stdin().is_terminal() && io::stderr().is_terminal();
         if self.keep_state.is_some() || !can_ask {
             return Err(error);
@@ -116,4 +115,10 @@ impl Redact {
         summary["redacted"] = json!(self.offset);
         print_result(self.json, &summary, &format!("redacted {}", self.offset))
     }
+}
+
+/// Replaces the query parameter in a refusal to delete a summary with the flag.
+pub(super) fn name_the_flag(mut refusal: Failure) -> Failure {
+    refusal.message = (refusal.message).replace("keep_state=false", "--keep-state=false");
+    refusal
 }

@@ -10,6 +10,7 @@ use proglog_host::{
     metadata::{Truncation, check_truncation},
 };
 
+use super::redact::name_the_flag;
 use crate::cli::{
     failure::{Done, Failure},
     offsets::Stretch,
@@ -45,6 +46,9 @@ pub(crate) struct Truncate {
     /// This works even if another writer has the log open.
     #[arg(long)]
     dry_run: bool,
+    /// Whether --after fails rather than delete a stream's summary whose records are gone
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set)]
+    keep_state: bool,
     /// Print the summary as JSON
     ///
     /// The format is
@@ -68,7 +72,6 @@ struct Limit {
     /// Remove all records above this offset
     ///
     /// Later appends reuse the removed offsets. To empty a log that begins above 0, give its lowest offset minus 1.
-    /// Fails rather than delete a stream's summary whose records are gone.
     #[arg(long, value_name = "OFFSET", value_parser = parse_offset)]
     after: Option<Offset>,
     /// Remove the oldest segments while the log is larger than this
@@ -98,14 +101,15 @@ impl Truncate {
             note("could not check whether this removes a summary");
             None
         });
-        if let Truncation::After(last) = truncation {
-            check_truncation(summary_end, before.start, last)?;
+        if let (Truncation::After(last), true) = (truncation, self.keep_state) {
+            check_truncation(summary_end, before.start, last)
+                .map_err(|error| name_the_flag(error.into()))?;
         }
         let after = if self.dry_run {
             predict(target, &*log, truncation, &before, &segments)?
         } else {
             log.close()?;
-            target.truncate(truncation)?;
+            target.truncate(truncation, self.keep_state)?;
             let after = bounds(&*target.open_without_waiting()?)?;
             // Exclude any records that other writers have appended in the meantime.
             after.start..after.end.min(match truncation {

@@ -5,7 +5,10 @@ use std::ops::Range;
 use proglog::{Frame, Frames, Gap, Offset, Record};
 use proglog_engine::scan::damaged;
 
-use super::body::{LARGE_BYTES, enlarge};
+use super::{
+    body::{LARGE_BYTES, enlarge},
+    text::{Text, incomplete_bytes},
+};
 use crate::{
     Engine, Outcome,
     log::{Bounds, Cursor},
@@ -24,14 +27,11 @@ pub(crate) struct Chunk {
     /// The number of offsets that were removed before the named reader read them.
     pub(crate) skipped: u64,
     pub(crate) bounds: Bounds,
-    /// Whether the log's last records were left out, because they end within a character.
-    pub(super) is_held_back: bool,
 }
 
 impl Chunk {
-    /// Returns whether the reader has to wait for more.
     pub(crate) fn is_at_end(&self) -> bool {
-        self.is_held_back || self.next.offset >= self.bounds.end()
+        self.next.offset >= self.bounds.end()
     }
 
     /// Returns whether the reader has reached the end of a closed stream.
@@ -50,7 +50,7 @@ pub(crate) trait Format: Copy + Send + Sync + 'static {
     fn is_early(self) -> bool {
         false
     }
-    /// Whether the records are joined into text. Such a chunk is valid UTF-8, unless none of its beginnings is.
+    /// Whether the values are joined into [text](super::text). A chunk is then valid UTF-8, unless its first record is not.
     fn is_text(self) -> bool {
         false
     }
@@ -93,10 +93,8 @@ pub(super) struct Rendering<F> {
     bytes_max: usize,
     is_full: bool,
     body: Vec<u8>,
-    /// For text, how many bytes of the body are valid UTF-8.
-    valid_bytes: usize,
-    /// For text, the body's length and the next offset after the last record that left all of the body valid.
-    text_end: (usize, Offset),
+    /// Set while the body is valid text.
+    text: Option<Text>,
 }
 
 impl<F: Format> Rendering<F> {
@@ -105,14 +103,18 @@ impl<F: Format> Rendering<F> {
             format,
             bounds,
             from: offsets.start,
-            valid_bytes: 0,
-            text_end: (0, offsets.start),
             left: offsets,
             bytes: 0,
             bytes_max,
             is_full: false,
             body: Vec::new(),
+            text: None,
         }
+    }
+
+    /// Begins a chunk of text with the result of [`Text::after`].
+    pub(super) fn begin_text(&mut self, (text, incomplete): (Text, Vec<u8>)) {
+        (self.text, self.body) = (Some(text), incomplete);
     }
 
     /// Adds the engine's frames until the chunk is complete. An unreadable frame ends the chunk early, or is an error
@@ -204,47 +206,40 @@ impl<F: Format> Rendering<F> {
     /// Adds a verified record, unless the chunk is full.
     #[inline(always)]
     pub(super) fn add_record(&mut self, record: &Record<&[u8]>) -> Outcome<()> {
-        if self.admit(record.frame().len(), record.offset().next()) {
-            (self.format).add_record(record, &self.bounds, &mut self.body)?;
-            if self.format.is_text() {
-                self.validate_text();
-            }
+        let before = (self.bytes, self.left.start);
+        match self.admit(record.frame().len(), record.offset().next()) {
+            true if self.text.is_some() => self.add_text(record, before),
+            true => self.format.add_record(record, &self.bounds, &mut self.body),
+            false => Ok(()),
+        }
+    }
+
+    /// Adds an admitted record. If it makes the text invalid and is not the first, ends the chunk as it was `before`.
+    fn add_text(&mut self, record: &Record<&[u8]>, before: (usize, Offset)) -> Outcome<()> {
+        let (is_last, body) = (self.is_last(), &mut self.body);
+        if let Some(text) = &mut self.text {
+            text.continue_at(record.offset(), body);
+        }
+        let body_bytes = body.len();
+        self.format.add_record(record, &self.bounds, body)?;
+        let invalid = self.text.take_if(|it| !it.validate(body, is_last));
+        if invalid.is_some() && before.0 > 0 {
+            body.truncate(body_bytes);
+            ((self.bytes, self.left.start), self.is_full) = (before, true);
         }
         Ok(())
     }
 
-    fn validate_text(&mut self) {
-        match str::from_utf8(&self.body[self.valid_bytes..]) {
-            Ok(_) => {
-                self.valid_bytes = self.body.len();
-                self.text_end = (self.valid_bytes, self.left.start);
-            }
-            Err(error) => self.valid_bytes += error.valid_up_to(),
-        }
-    }
-
-    /// Leaves the records after the valid text to the next read. Returns whether they need a later append, to complete
-    /// their last character.
-    fn end_at_character(&mut self) -> bool {
-        let Err(error) = str::from_utf8(&self.body[self.valid_bytes..]) else {
-            return false;
-        };
-        let is_held_back = error.error_len().is_none()
-            && self.left.start >= self.bounds.end()
-            && self.bounds.closed_at.is_none();
-        let (body_bytes, next) = self.text_end;
-        if is_held_back || next > self.from {
-            self.body.truncate(body_bytes);
-            self.left.start = next;
-        }
-        is_held_back
+    fn is_last(&self) -> bool {
+        self.bounds.closed_at.is_some() && self.left.start >= self.bounds.end()
     }
 
     pub(super) fn finish(mut self, skipped: u64) -> Outcome<(Chunk, Vec<u8>)> {
-        let is_held_back = self.format.is_text() && self.end_at_character();
+        if self.format.is_text() && !self.is_last() {
+            (self.body).truncate(self.body.len() - incomplete_bytes(&self.body));
+        }
         let chunk = Chunk {
-            is_empty: self.bytes == 0 || is_held_back && self.left.start == self.from,
-            is_held_back,
+            is_empty: self.bytes == 0,
             from: self.from,
             next: self.bounds.lives.cursor(self.left.start),
             skipped,

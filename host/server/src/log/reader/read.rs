@@ -181,14 +181,15 @@ impl<'a, F: Format> Reading<'a, F> {
             let share = reserved.take();
             let charged = |(chunk, body)| (chunk, charge(body, share));
             let (chunk, body) = match self.log.reader.bounds_if_at_end(read) {
-                Some(bounds) => {
+                // The last chunk of text has to deliver an incomplete character too.
+                Some(bounds) if !format.is_text() || bounds.closed_at.is_none() => {
                     let end = read.scope.end(&bounds);
                     charged(Rendering::new(format, bounds, end..end, 0).finish(0)?)
                 }
-                None if let Some(chunk) = self.log.reader.read_tail(read, format, INLINE_BYTES) => {
+                _ if let Some(chunk) = self.log.reader.read_tail(read, format, INLINE_BYTES) => {
                     charged(chunk?)
                 }
-                None => {
+                _ => {
                     let read = read.clone();
                     self.log
                         .call(move |log| read_chunk(log, &read, format).map(charged))

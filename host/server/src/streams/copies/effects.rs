@@ -54,7 +54,7 @@ pub(crate) fn adopt_effects(
     log: &ServedLog,
     stream: Option<&Stream>,
     state: &CopiedState,
-    ends: Option<&[Cursor]>,
+    mut ends: Option<&[Cursor]>,
 ) -> Outcome<()> {
     let home = log.home().ok_or(ServerError::NoSuchStream)?;
     let own = own_start(stream);
@@ -69,6 +69,8 @@ pub(crate) fn adopt_effects(
         let tip = log.confirm_now(false)?;
         log.mutate_at(&log.pause_maintenance(), ends, Change::ReplaceState, adopt)?
             .transpose()?;
+        // The condition held when the change took effect, so a retry must not report that it failed.
+        ends = None;
         // Retry if another server has appended meanwhile: it may write a later checkpoint without the effects.
         tip.map_or(Ok(()), |tip| {
             log.clustered()?.mark(Mark::Reload, Some(tip.version))
