@@ -1,4 +1,4 @@
-// Reads JSON values. A log stores bytes, so an application appends `JSON.stringify(value)`.
+// Reads and writes JSON values. A log stores bytes, so its application appends `JSON.stringify(value)`.
 
 import { isBytes } from "../frame.js";
 import { invalid } from "./check.js";
@@ -23,4 +23,24 @@ export function json(record) {
     const which = record.offset === undefined ? "the record" : `record ${record.offset}`;
     throw invalid(`${which} is not JSON (${/** @type {Error} */ (error).message}); append JSON.stringify(value), or read the bytes in record.value`);
   }
+}
+
+/**
+ * Like `JSON.stringify`, but rejects a value at any depth that JSON would alter, such as NaN (to null) or a Map (to {}).
+ * Allows `toJSON`, and properties that are undefined, because those read the same when they are left out.
+ *
+ * @param {unknown} root
+ * @returns {string | undefined} undefined for undefined
+ */
+export function toJson(root) {
+  return JSON.stringify(root, function (key, value) {
+    const kind = typeof value;
+    if (kind === "string" || kind === "boolean" || Number.isFinite(value)) return value;
+    // An invalid Date's `toJSON` returns null.
+    const altered = value === null && this[key] instanceof Date ? this[key] : value;
+    const type = Object.prototype.toString.call(altered).slice(8, -1);
+    if (altered === null || type === "Object" || type === "Array" || (value === undefined && !Array.isArray(this))) return value;
+    const where = key ? ` at ${JSON.stringify(key)}` : "";
+    throw invalid(`JSON cannot store this ${type}${where}; give a finite number, a string, a boolean, null, an array or a plain object`);
+  });
 }

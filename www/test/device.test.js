@@ -237,8 +237,8 @@ test("a closed replica sends what it has saved, also once the network is back, u
 
 test("a device counts and sends the records of earlier visits, each with the token for its stream", async (t) => {
   const names = Array.from({ length: 6 }, (_, n) => `visit/${n}`);
-  for (const name of names) await saveOffline(t, name, "visit");
-  await saveOffline(t, "visit/held", "visit", { online: false });
+  for (const name of names) await saveOffline(t, name, "visit", { token: await tokenFor(rightsTo(name)) });
+  await saveOffline(t, "visit/held", "visit", { online: false, token: undefined });
   const goOnline = goOffline(t);
   const device = await openDevice("visit", { token: (url) => tokenFor(rightsTo(`${nameOf(url)}`)) });
   assert.equal(device.status.pending, 7);
@@ -551,7 +551,7 @@ test("a stream is created again after a restore, but not after a deletion", asyn
     await sync(replica);
     return replica;
   };
-  const removed = await Promise.all(["deleted", "final", "revived", "lasting"].map(write));
+  const removed = await Promise.all(["deleted", "final", "lasting", "revived"].map(write));
   for (const name of ["deleted", "final", "revived", "lasting"]) await ask("DELETE", `stream/gone/${name}`);
   // Purge the deleted streams' files. The server then knows that streams were deleted, but not which.
   await restart(() => {}, "--keep-removed", "0s");
@@ -560,9 +560,10 @@ test("a stream is created again after a restore, but not after a deletion", asyn
   const young = await write("young");
   await restore();
   for (const replica of [young, ...removed]) replica.connect();
-  for (const replica of removed.slice(0, 2)) await until(() => /it was deleted, so it is not created again/.test(`${replica.status.error}`));
-  for (const replica of [young, ...removed.slice(2)]) await replica.settled();
-  assert.deepEqual([await messages("gone/young"), await messages("gone/revived"), await messages("gone/lasting")], [["mine"], [], []]);
+  const newcomer = await open("gone/deleted", "gone-newcomer");
+  for (const replica of [newcomer, ...removed.slice(0, 3)]) await until(() => /it was deleted, so it is not created again/.test(`${replica.status.error}`));
+  for (const replica of [young, ...removed.slice(3)]) await replica.settled();
+  assert.deepEqual([await messages("gone/young"), await messages("gone/revived")], [["mine"], []]);
 });
 
 test("a stream is created again on an emptied server, but not on one that cannot know of its deletion", async () => {
@@ -625,8 +626,9 @@ test("only the replicas beyond the server's limit of live readers go offline", a
 });
 
 test("at that limit, closed replicas send all the same, and leave their places to open ones", async (t) => {
-  for (const name of ["known", "stuck"]) await ask("PUT", `stream/full/${name}`);
-  for (const name of ["known", "new"]) await saveOffline(t, `full/${name}`, "full");
+  for (const name of ["known", "stuck", "deleted"]) await ask("PUT", `stream/full/${name}`);
+  await ask("DELETE", "stream/full/deleted");
+  for (const name of ["known", "deleted", "new"]) await saveOffline(t, `full/${name}`, "full");
   const first = await open("full/first", "full");
   await first.settled();
   intercept(t, (url, init) => (url.endsWith("stuck") && hasRecords(url, init) ? new Response("{}", { status: 507 }) : undefined));
@@ -640,8 +642,9 @@ test("at that limit, closed replicas send all the same, and leave their places t
   const device = await openDevice("full");
   await until(async () => `${await Promise.all(["known", "new"].map((name) => messages(`full/${name}`).catch(() => [])))}` === "saved,saved");
   await until(() => /429/.test(`${device.status.error}`));
-  assert.deepEqual([first.status.state, second.status.state, device.status.pending], ["live", "live", 3]);
+  assert.deepEqual([first.status.state, second.status.state, device.status.pending], ["live", "live", 4]);
   await Promise.all([first.close(), second.close()]);
-  await until(() => device.status.pending === 1);
+  await until(() => device.status.pending === 2);
+  await assert.rejects(messages("full/deleted"));
   assert.deepEqual([await messages("full/known"), await messages("full/new")], [["saved"], ["saved"]]);
 });

@@ -178,7 +178,7 @@ for (const name of ["current", "earlier"]) {
       return name === "earlier" && `${body}`.includes('"once"') ? new Response("unknown field `once`", { status: 400 }) : undefined;
     });
     await visit(name);
-    if (name === "current") assert.deepEqual([...routes], ["changes", "follow"]);
+    if (name === "current") assert.deepEqual([...routes], ["token", "changes", "follow"]);
 
     const [plain, grown] = [await open(`${name}/plain`, name), await open(`${name}/grown`, name)];
     await ask("POST", `stream/${name}/plain`, ["e", "secret", "f", "last secret"]);

@@ -156,7 +156,9 @@ test("bad arguments are refused, and say what to do", async () => {
       return () => Replica.open(url, /** @type {any} */ ({ directory, ...options }));
     }),
     ...[[undefined], [1n], [() => {}], [1, { key: "" }], [1, { key: 7 }], [1, { headers: {} }], [1, { headers: [{ name: ":seq", value: "1" }] }]].map((args) => () => any.append(...args)),
-    ...[NaN, Infinity, -Infinity, new Date(NaN), new Map([[1, 2]]), new Set([1]), new Uint8Array(1), Promise.resolve(1)].map((value) => () => any.append(value)),
+    ...[NaN, Infinity, -Infinity, new Date(NaN), new Map([[1, 2]]), new Set([1]), new Uint8Array(1), Promise.resolve(1), () => {}, Symbol(), [undefined], { toJSON: () => new Set() }].flatMap((value) => {
+      return [value, { a: [{ value }] }].map((value) => () => any.append(value));
+    }),
     ...["no list", [{}], [null], [{ vlue: 1 }]].map((records) => () => any.appendBatch(records)),
     ...["", 7, "\ud800"].map((value) => () => text.append(value)),
     () => any.delete(),
@@ -166,7 +168,9 @@ test("bad arguments are refused, and say what to do", async () => {
   for (const call of calls) await assert.rejects(call, { name: "ProglogError", kind: "InvalidArgument" }, `${call}`);
   await assert.rejects(any.append(1, { headers: { h: "v" } }), /\[{ name, value }\]/);
   await assert.rejects(replica.append(NaN), /JSON cannot store this Number/);
-  await replica.appendBatch([null, 0, false, "null", [], {}, Object.create(null), new Date(0), new (class {})()].map((value) => ({ value })));
+  await assert.rejects(replica.append({ tags: new Set() }), /JSON cannot store this Set at "tags"/);
+  const values = [null, 0, false, "null", [], {}, { absent: undefined }, Object.create(null), new Date(0), new (class {})(), Object.assign(new Set(), { toJSON: () => [] })];
+  await replica.appendBatch([...values, { values }].map((value) => ({ value })));
   await assert.rejects(replica.summarize(() => "x"), { kind: "Unavailable" });
   const settled = assert.rejects(replica.settled(), { kind: "Closed" });
   await replica.close();
@@ -189,6 +193,18 @@ test("a refused batch is set aside and blocks no other, as are records for a clo
   await replica.append(4);
   await replica.settled();
   assert.deepEqual([replica.shown, (await replica.refused()).map(({ value }) => value)], [[1, 3], [4]]);
+});
+
+test("records that the server refuses as invalid are set aside and block no other", async (t) => {
+  intercept(t, (url, init) => {
+    const isDeep = hasRecords(url, init) && Buffer.from(/** @type {Uint8Array} */ (init.body)).includes("[[[]]]");
+    return isDeep ? Response.json({ kind: "bad_request", error: "too deep" }, { status: 400 }) : undefined;
+  });
+  await ask("PUT", "stream/malformed");
+  const replica = await open("malformed", "malformed", { online: false, type: "text/plain" });
+  for (const value of ["1", "no JSON", "[[[]]]", "4"]) await replica.append(value);
+  await sync(replica);
+  assert.deepEqual([await messages("malformed"), (await replica.refused()).map(({ value }) => value)], [[1, 4], ["no JSON", "[[[]]]"]]);
 });
 
 test("a large batch travels in parts, and is confirmed whole; a full stream sets nothing aside", async () => {
@@ -227,12 +243,12 @@ test("many replicas share one connection, and one token unless a stream needs it
   const fetched = t.mock.method(globalThis, "fetch");
   let asked = 0;
   const shared = await tokenFor({ read: ["many/*"], append: ["many/*"], create: ["many/*"] });
-  const replicas = await Promise.all(Array.from({ length: 20 }, (_, n) => open(`many/${n}`, "many", { token: () => (asked++, shared) })));
+  const replicas = await Promise.all(Array.from({ length: 20 }, (_, n) => open(`many/${n}`, "many", { user: "ada", token: () => (asked++, shared) })));
   await Promise.all(replicas.map((replica, n) => (replica.append(n), replica.settled())));
   const follows = () => fetched.mock.calls.filter(({ arguments: [url, init] }) => `${url}`.endsWith("/follow") && !init?.signal?.aborted).length;
   await until(() => follows() === 1);
   assert.deepEqual([asked, replicas.map(({ shown }) => shown[0])], [1, replicas.map((_, n) => n)]);
-  const apart = await open("apart", "many");
+  const apart = await open("apart", "many", { user: "ada" });
   await apart.append("own token");
   await apart.settled();
   await until(() => follows() === 1);
@@ -663,12 +679,12 @@ test("records wait for a large download if only that can tell what the server ha
 
   await t.test("after the token's user has changed", async () => {
     await ask("PUT", "stream/late-user");
-    const replica = await open("late-user", "late-user", { online: false });
+    const replica = await open("late-user", "late-user", { user: "shared", online: false });
     await replica.append("once");
     await pushUnanswered(t, replica);
     await replica.close();
     await ask("POST", "stream/late-user", large);
-    await syncSlowly(await open("late-user", "late-user", { online: false, token: await tokenFor({ user: "bob", read: ["late-user"], append: ["late-user"] }) }));
+    await syncSlowly(await open("late-user", "late-user", { user: "shared", online: false, token: await tokenFor({ user: "bob", read: ["late-user"], append: ["late-user"] }) }));
     assert.deepEqual(await small("late-user"), ["once"]);
   });
 });

@@ -331,3 +331,14 @@ test("records that are pending under a URL that ignored the base element are sen
   assert.deepEqual(confirmed, [["", "right"], ["k", "a"], ["", "b"], ["", "c"]]);
   assert.deepEqual(await run(page, '(await (await Device.open({ user: "moved" })).replicas()).map(({ url }) => url)'), [`${server.url}v1/stream/moved`]);
 });
+
+test("without `user`, another tab opens a replica only with a token of the same user", async () => {
+  const [first, second] = [await newPageWithBase(server.url), await newPageWithBase(server.url)];
+  const openAs = (/** @type {Page} */ page, /** @type {string} */ sub, /** @type {number} */ exp) => {
+    const token = `e30.${Buffer.from(JSON.stringify({ iss: "provider", sub, exp })).toString("base64url")}.`;
+    return run(page, `Replica.open("v1/stream/owned", { token: async () => "${token}", create: true }).then((it) => it.settled()).then(() => "open", ({ kind }) => kind)`);
+  };
+  assert.deepEqual([await openAs(first, "ann", 1), await openAs(second, "bob", 1), await openAs(second, "ann", 2)], ["open", "Refused", "open"]);
+  await first.close();
+  assert.equal(await openAs(second, "bob", 2), "Refused");
+});

@@ -26,7 +26,7 @@ let testDirectory;
 export async function homeOf({ directory = defaultDirectory(), user = "", wasmUrl }) {
   checkDirectory(directory);
   const path = join(resolve(directory), await nameOf(user));
-  return { key: path, isExclusive: true, connect: () => connect(path, wasmUrl).catch((error) => Promise.reject(typed(error))) };
+  return { key: path, isExclusive: true, connect: () => connect(path, wasmUrl, !user).catch((error) => Promise.reject(typed(error))) };
 }
 
 /** A page's code gives no directory, so it gets a temporary one in Vitest's simulated browsers. Elsewhere, that would lose data. */
@@ -74,12 +74,13 @@ export async function openStorage(path, wasmUrl) {
 /**
  * @param {string} path
  * @param {string | URL | undefined} wasmUrl
+ * @param {boolean} lacksUser
  */
-async function connect(path, wasmUrl) {
+async function connect(path, wasmUrl, lacksUser) {
   await closings.get(path);
   const { storage, end } = await openStorage(path, wasmUrl);
   const lock = DiskFiles.open(path, true);
-  const hub = new Hub(storage);
+  const hub = new Hub(storage, undefined, lacksUser);
   const post = (/** @type {any} */ { news }) => connection.listener?.hear(news);
   /** @type {Promise<unknown>} */
   let done = Promise.resolve();

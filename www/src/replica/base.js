@@ -1,6 +1,6 @@
 // The methods of an open replica. They are the same in browsers and in Node.js.
 
-import { isBytes } from "../../frame.js";
+import { isBytes, toBytes } from "../../frame.js";
 import { asArgument, checkOptions, invalid } from "../check.js";
 import { ProglogError, receiveError } from "../error.js";
 import { NETWORK, listen } from "../visibility.js";
@@ -295,7 +295,7 @@ export class ReplicaBase {
     if (!isBytes(bytes) && typeof bytes !== "string") throw invalid("a summary must be a Uint8Array or a string");
     this.#check();
     const query = new URLSearchParams({ ...contents.query, ...(history && { history }) });
-    return this.#client.connection.call("summarize", [this.#target, `${query}`, bytes]);
+    return this.#client.connection.call("summarize", [this.#target, `${query}`, asArgument(() => toBytes(bytes))]);
   }
 
   /**
@@ -414,7 +414,7 @@ export class ReplicaBase {
       return this.#queue.append(/** @type {any} */ ({ target: this.#target, entries, id, seen: rebase && 0, wish }));
     };
     const drain = async () => {
-      if (isOnline) await client.keep(new Drain(client, former, { create: wish.create, revive: wish.revive, resends: Boolean(resend) }, token));
+      if (isOnline) await client.keep(new Drain(client, former, { create: wish.create, revive: wish.revive, resends: Boolean(resend), isRescue: true }, token));
     };
     await rescuePending(client, former, append, drain).catch((error) => {
       if (error.kind !== "Closed") console.warn(`proglog: the pending records of ${former.url} were not moved: ${error.message}`);

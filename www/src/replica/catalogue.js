@@ -36,9 +36,17 @@ import { textOf } from "./records.js";
  */
 
 /**
+ * For owners.js.
+ *
+ * @typedef {object} Owning
+ * @property {string} [owner] the hash of the user or token that a replica belongs to. In a token's entry, that of its user
+ * @property {Record<string, string>} [owners] the same for the kept prefixes, by their URLs
+ */
+
+/**
  * `version` is that of a closed replica's own files. `type` is the content type of its last append. `failedReads` is for documents.js.
  *
- * @typedef {Settings & Keeping & { url?: string | undefined, pending?: number, refused?: number, stamp?: string,
+ * @typedef {Settings & Keeping & Owning & { url?: string | undefined, pending?: number, refused?: number, stamp?: string,
  *   version?: string | undefined, type?: string | undefined, failedReads?: number }} Entry
  */
 

@@ -205,7 +205,7 @@ export class DeviceBase {
     const client = (this.#client = await Client.take(await homeOf(options)));
     this.#background = new Background(client, (url) => this.#tokenToCheck(url, tokenFor), () => this.#update());
     this.#wish = { id: client.newId(), callbacks: token ? ["token"] : [], keep };
-    const hear = (/** @type {any} */ { replicas, feeds, isAll, removed, call, target }) => {
+    const hear = (/** @type {any} */ { replicas, feeds, isAll, removed, error, call, target }) => {
       if (call) return client.reply(target, call, () => (this.#isGone(target.name) ? this.#tokenToCheck(target.url, tokenFor) : tokenFor(target.url)));
       const listed = new Map(replicas);
       for (const name of isAll ? this.#replicas.keys() : []) if (!listed.has(name)) listed.set(name, undefined);
@@ -214,12 +214,14 @@ export class DeviceBase {
       this.#feeds = feeds ?? keep.map(() => ({ isUpToDate: false, error: { kind: "Unavailable", message: EARLIER } }));
       if (wasFailing && !this.#feeds.some(({ error }) => error)) this.#background.retry();
       this.#update();
-      if (removed) this.close();
+      if (error) this.#end(receiveError(error), receiveError(error));
+      else if (removed) this.close();
     };
     const fail = (/** @type {ProglogError} */ error) => ((this.#error = error), this.#update());
     client.listeners.set(this.#wish.id, { hear, fail, rejoin: () => this.#attach(), end: (reason) => this.#end(reason, reason) });
     this.#stopListening = listen([...NETWORK, ...SHOWN], () => this.#background.retry());
     await this.#attach();
+    if (this.#ended) await this.#closed;
     if (this.#ended) throw this.#ended;
     return this;
   }

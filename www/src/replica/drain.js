@@ -33,15 +33,15 @@ export class Drain {
   /**
    * @param {import("./client.js").Client} client
    * @param {import("./hub.js").Target} target
-   * @param {import("./catalogue.js").Settings & { isDownload?: boolean }} settings
+   * @param {import("./catalogue.js").Settings & { isDownload?: boolean, isRescue?: boolean }} settings
    * @param {import("./options.js").Options["token"]} [token] defaults to the device's token
    */
-  constructor(client, target, { create, revive, resends = false, isDownload = false }, token) {
+  constructor(client, target, { create, revive, resends = false, isDownload = false, isRescue = false }, token) {
     this.#client = client;
     this.#target = target;
     // Advertise `resend`, or a leader from an earlier package version would set lost records aside.
     const callbacks = [...(token ? ["token"] : []), ...(resends ? ["resend"] : [])];
-    const wish = (this.#wish = { id: client.newId(), isOnline: true, isClosed: true, isDownload, callbacks, create, revive, resends });
+    const wish = (this.#wish = { id: client.newId(), isOnline: true, isClosed: true, isDownload, isRescue, callbacks, create, revive, resends });
     const hear = (/** @type {any} */ { status, call, name }) => {
       if (call) return client.reply(target, call, async () => (name === "token" ? tokenOf(token) : Promise.reject(new Error("the replica is closed"))));
       if (!status) return this.end();

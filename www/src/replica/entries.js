@@ -3,6 +3,7 @@
 import { isBytes } from "../../frame.js";
 import { checkOptions, invalid } from "../check.js";
 import { ProglogError } from "../error.js";
+import { toJson } from "../json.js";
 import { NO_BYTES, RESERVED, recordsIn, textOf, valuesOf } from "./records.js";
 
 /**
@@ -59,14 +60,13 @@ export class Codec {
     if (key !== undefined && (typeof key !== "string" || !key)) throw invalid("a key must be a string that is not empty");
     if (!Array.isArray(headers)) throw invalid("the headers must be an array like [{ name, value }]");
     if (headers.some(({ name }) => RESERVED.test(name))) throw invalid("a header has a reserved name; give another");
-    const encoded = kind === "JSON" ? JSON.stringify(value) : value;
+    const encoded = kind === "JSON" ? toJson(value) : value;
     const isValid = (kind === "a Uint8Array" ? isBytes(encoded) : typeof encoded === "string") && encoded.length > 0;
     if (!isValid && (value !== undefined || !key)) {
       const isOfOtherType = kind !== "JSON" && value !== undefined && typeof value !== "string" && !isBytes(value);
       const advice = isOfOtherType ? 'to store JSON, use a stream of the type "application/json"' : "to delete a key, call `delete`";
       throw invalid(`a value must be ${kind}, and not empty; ${advice}`);
     }
-    if (kind === "JSON" && isValid) checkJson(value, encoded);
     // A draft may be posted to the worker, which fails for the Proxies of a framework's state.
     const plainHeaders = Array.from(headers, ({ name, value }) => ({ name, value }));
     return { id, key, headers: plainHeaders, value: isValid ? encoded : NO_BYTES };
@@ -118,18 +118,6 @@ export class Codec {
       }
     }
   }
-}
-
-/**
- * Rejects a value that JSON would alter, such as NaN (to null) or a Map (to {}). Nested values are not checked.
- *
- * @param {any} value
- * @param {string} json
- */
-function checkJson(value, json) {
-  const type = Object.prototype.toString.call(value).slice(8, -1);
-  const isChanged = json === "null" ? value !== null : typeof value === "object" && !value.toJSON && type !== "Object" && type !== "Array";
-  if (isChanged) throw invalid(`JSON cannot store this ${type}; give a finite number, a string, a boolean, null, an array or a plain object`);
 }
 
 /** @param {{ offset: number, bytes: Summary["bytes"] } | undefined} sent @returns {Summary | undefined} */

@@ -24,6 +24,7 @@ import { Link } from "./link.js";
 import { APPEND, CALL, IDLE, OpenFiles, isFull } from "./open_files.js";
 import { serverOf } from "./options.js";
 import { Overview } from "./overview.js";
+import { Owners } from "./owners.js";
 import { LOGOUT, hasRecordsAfter, logoutMs, markLogout, removeLogs, unmarkLogout } from "./removal.js";
 import { OUTBOX, REMOVED, Session } from "./session.js";
 import { SharedLog } from "./shared_log.js";
@@ -60,13 +61,15 @@ export class Hub {
   /**
    * @param {Storage} storage
    * @param {number} [openMax] how many replicas may have open files
+   * @param {boolean} [lacksUser] whether the application gives no `user`, so that different people may use this hub
    */
-  constructor(storage, openMax) {
+  constructor(storage, openMax, lacksUser) {
     const [files, calls] = [new OpenFiles(storage, openMax), new Calls()];
     this.#storage = storage;
     this.#catalogue = new Catalogue(files, storage);
     this.#shared = new SharedLog(files, storage, this.#catalogue, (name) => this.#overview.noteLost(name));
-    const parts = { storage, files, calls, catalogue: this.#catalogue, shared: this.#shared, sessions: this.#sessions };
+    const owners = lacksUser ? new Owners(this.#catalogue, storage, calls) : undefined;
+    const parts = { storage, files, calls, owners, catalogue: this.#catalogue, shared: this.#shared, sessions: this.#sessions };
     this.#overview = new Overview(parts, { stamp: (name) => this.#stamp(name), look: (name) => this.#look(name) });
     this.#documents = new Documents(parts, (name, task) => this.#withListed(name, task));
     this.#surroundings = {
@@ -240,6 +243,15 @@ export class Hub {
     const [known, isPromoted] = [handles.get(handle.id), session.isDownload && !handle.isDownload];
     // See `#attach` in base.js.
     if (cause === "create" && handle.isShared) cause = "leader";
+    const { owners, devices } = this.#surroundings;
+    const isThere = () => this.#sessions.get(session.name) === session;
+    const asked = [handle, ...devices.values()].find(({ callbacks }) => callbacks?.includes("token"));
+    const isDisconnecting = !cause && handle.isHeld && !known?.isHeld;
+    if (owners && asked && session.url && (cause === "create" || isDisconnecting)) {
+      const admitted = owners.open({ name: session.name, url: session.url }, asked, isThere, Boolean(handle.isHeld));
+      if (cause) await admitted;
+      else admitted.catch(() => {});
+    }
     session.sharing.mayBegin ||= Boolean((handle.isDownload || cause === "create") && this.#catalogue.entries.get(session.name)?.isBehind);
     session.mayCreate ||= cause === "create" || session.sharing.mayBegin;
     // A tab of an earlier version may become the leader, and then needs the files of its open replicas.
@@ -250,8 +262,8 @@ export class Hub {
     // Disconnecting a replica also stops its drains. Once it is closed, it may be downloaded if that sends nothing.
     const { isHeld, pending } = { ...this.#catalogue.entries.get(session.name), ...settingsOf(session.replicas) };
     const mayDownload = session.replicas.length === 0 && !(session.isLoaded ? session.copy.unsent : pending);
-    for (const { id, post, isClosed, isDownload } of handles.values()) {
-      if (isHeld && isClosed && !(isDownload && mayDownload) && handles.delete(id)) post({ news: { id, isHeld } });
+    for (const { id, post, isClosed, isDownload, isRescue } of handles.values()) {
+      if (isHeld && isClosed && !isRescue && !(isDownload && mayDownload) && handles.delete(id)) post({ news: { id, isHeld } });
     }
     session.update(isPromoted || (handle.isOnline && (cause === "network" || (session.isFailing && !handle.isClosed))));
     // Load now, except after a change of leader: then `update` loads the replica at idle priority.
@@ -269,6 +281,14 @@ export class Hub {
   /** @param {import("./session.js").Handle} device @param {boolean} wasAttached whether an earlier leader has had it */
   async #attachDevice(device, wasAttached) {
     const { devices } = this.#overview;
+    const { owners } = this.#surroundings;
+    try {
+      const prefixes = owners && !wasAttached && device.callbacks?.includes("token") ? device.keep : undefined;
+      await Promise.all((prefixes ?? []).map((prefix) => owners?.open(prefix, device, () => true, false)));
+    } catch (error) {
+      device.post({ news: { id: device.id, removed: true, error: sendError(error) } });
+      return true;
+    }
     if (!device.isProbe) devices.set(device.id, device);
     // Only a logout removes the catalogue. A tab that was suspended then has not heard of it.
     const isThere = (await this.#storage.stamp(this.#catalogue.name)) !== undefined;

@@ -19,6 +19,7 @@ import { Signer, Source } from "./tokens.js";
  *
  * @typedef {object} Devices
  * @property {(keeper: Keeper) => import("./tokens.js").Giver[]} givers
+ * @property {(keeper: Keeper) => void} refuse closes the devices that keep the prefix, because it belongs to another user
  * @property {(names: string[]) => void} tell sends these replicas and the feeds to the devices
  */
 
@@ -43,6 +44,7 @@ export class Keeper {
   /** The sessions that were in `#unnamed`, so that each asks for a token only once. @type {WeakSet<Session>} */
   #noticed = new WeakSet();
   #stop = new AbortController();
+  #ended = new AbortController();
   #hurry = new Hurry();
   /** The naming of each replica that is behind, unless an earlier leader got it. @type {Map<string, { change: Change, isReset: boolean, online: unknown }>} */
   #namings = new Map();
@@ -66,6 +68,7 @@ export class Keeper {
   }
 
   end() {
+    this.#ended.abort();
     this.#stop.abort();
     this.downloads.cancel();
   }
@@ -98,7 +101,8 @@ export class Keeper {
 
   /** @returns {Signer} */
   #newSigner() {
-    return new Signer(new Source(), () => this.#hub.givers(this), () => []);
+    const check = (/** @type {string} */ text) => this.#hub.owners?.check(this, text, this.#ended.signal, () => this.#hub.refuse(this));
+    return new Signer(new Source(), () => this.#hub.givers(this), () => [], check);
   }
 
   #restart() {

@@ -1,11 +1,13 @@
 // A replica while it is connected: performs the steps of syncing.js on the network.
 
 import { Passing } from "../answer.js";
+import { eventReader } from "../events.js";
 import { STREAM_PATH } from "../remote.js";
 import { retryMs } from "../sending.js";
 import { drive, isLate, varied, within } from "../waiting.js";
 import { LARGE_BYTES } from "./link.js";
 import { SYNC } from "./open_files.js";
+import { FOREIGN } from "./owners.js";
 import { join } from "./records.js";
 import { Syncing, checked } from "./syncing.js";
 import { Signer, Source, remoteOf } from "./tokens.js";
@@ -45,13 +47,16 @@ export class Online {
    * @param {import("./session.js").Session} session
    * @param {string} url
    * @param {import("./link.js").Link} link to the server
+   * @param {import("./owners.js").Owners | undefined} owners
    */
-  constructor(session, url, link) {
+  constructor(session, url, link, owners) {
     this.#session = session;
     this.#url = url;
     this.#path = STREAM_PATH.exec(new URL(url).pathname)?.[2] ?? "";
     this.#link = link;
-    this.#signer = new Signer(link.shared, () => session.givers("token"), () => [...link.sessions].flatMap((other) => other.givers("token")));
+    const borrowed = () => [...link.sessions].flatMap((other) => other.givers("token"));
+    const check = (/** @type {string} */ text) => owners?.check({ name: session.name, url }, text, this.#stop.signal, () => session.dismiss(FOREIGN));
+    this.#signer = new Signer(owners ? new Source() : link.shared, () => session.givers("token"), borrowed, check);
     this.#push = new Deadline(() => session.report());
     this.#pull = new Deadline(() => session.report());
     this.syncing = new Syncing(session.copy, () => {
@@ -135,6 +140,13 @@ export class Online {
       }
       case "fetch":
         return this.#fetch(step);
+      case "peek": {
+        const body = JSON.stringify({ format: "frames", once: true, bytesMax: LARGE_BYTES, list: [{ stream: decodeURIComponent(this.#path), offset: "-1" }] });
+        let notice;
+        const parse = eventReader((event) => (notice = event));
+        checked(await this.#signer.request(this.#url, (remote) => remote.request("follow", { method: "POST", body }, SILENT_MS_MAX, ended, parse)));
+        return notice;
+      }
       case "call": {
         const givers = session.givers(step.name);
         return givers[this.#turn % givers.length]?.(step.args).catch(({ message }) => {

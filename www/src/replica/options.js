@@ -13,12 +13,13 @@ import { resolveUrl } from "../url.js";
  * @typedef {object} Options
  * @property {string | (() => string | undefined | Promise<string | undefined>) | undefined} [token] a token, or a
  *   function that returns one. The function is called again when the server rejects the token
- * @property {string} [user] each user gets separate replicas and a separate connection; "" by default
+ * @property {string} [user] each user gets separate replicas and a separate connection. Without it, a replica
+ *   belongs to the user of its first token, and refuses the tokens of others
  * @property {string} [type] the stream's content type. Values are JSON by default, strings with "text/…", else `Uint8Array`s
  * @property {boolean | { compact?: boolean | "key", retainBytes?: number, retainSeconds?: number, ttlSeconds?: number }} [create]
  *   creates the stream if this device has never seen it, or if the server has lost it
- * @property {boolean} [revive] whether `create` also creates a stream that was deleted on purpose. By default it does if the stream
- *   has `ttlSeconds`, or if this device has never seen it
+ * @property {boolean} [revive] whether `create` also creates a stream that was deleted on purpose. False also keeps it from
+ *   creating one that has expired
  * @property {boolean} [online] false opens the replica disconnected
  * @property {(pending: Entry<T>[], confirmed: Entry<T>[], missed: Missed | undefined) => NewEntry<T>[] | Promise<NewEntry<T>[]>} [rebase]
  *   resolves conflicts when other writers appended first. Gets their records as `confirmed`, and returns replacements

@@ -5,6 +5,7 @@ import { retryMs } from "../sending.js";
 import { Slots } from "../waiting.js";
 import { Keeper } from "./keeper.js";
 import { CALL } from "./open_files.js";
+import { FOREIGN } from "./owners.js";
 import { OUTBOX } from "./session.js";
 
 /** @typedef {import("./session.js").Handle} Handle */
@@ -19,7 +20,7 @@ import { OUTBOX } from "./session.js";
 /**
  * The parts of a hub.
  *
- * @typedef {Pick<import("./session.js").Surroundings, "storage" | "files" | "calls" | "catalogue" | "shared">
+ * @typedef {Pick<import("./session.js").Surroundings, "storage" | "files" | "calls" | "catalogue" | "shared" | "owners">
  *   & { sessions: Map<string, import("./session.js").Session> }} Surroundings
  */
 
@@ -69,7 +70,7 @@ export class Overview {
   /** Sends the list of all replicas to a device, and follows the prefixes that it keeps. @param {Handle} device */
   async list(device) {
     await this.check();
-    const hub = { ...this.#hub, givers: this.#givers, tell: (/** @type {string[]} */ names) => this.tell(names, true) };
+    const hub = { ...this.#hub, givers: this.#givers, refuse: this.#refuse, tell: (/** @type {string[]} */ names) => this.tell(names, true) };
     for (const prefix of device.keep ?? []) {
       if (!this.#keepers.has(prefix.name) && this.devices.has(device.id)) this.#keepers.set(prefix.name, new Keeper(prefix, hub)).get(prefix.name)?.start();
     }
@@ -137,9 +138,14 @@ export class Overview {
     for (const device of this.devices.values()) device.post({ news: { id: device.id, replicas, feeds: this.#feedsOf(device) } });
   }
 
-  /** Closes the device in all tabs, so that its token is no longer used. @param {(device: Handle) => boolean} [isMeant] */
-  dismiss(isMeant = () => true) {
-    for (const { id, post } of [...this.devices.values()].filter(isMeant)) post({ news: { id, replicas: [], isAll: true, removed: true } });
+  /**
+   * Closes the device in all tabs, so that its token is no longer used.
+   *
+   * @param {(device: Handle) => boolean} [isMeant]
+   * @param {import("../error.js").SentError} [error]
+   */
+  dismiss(isMeant = () => true, error) {
+    for (const { id, post } of [...this.devices.values()].filter(isMeant)) post({ news: { id, replicas: [], isAll: true, removed: true, error } });
     this.detach(isMeant);
   }
 
@@ -147,6 +153,8 @@ export class Overview {
   #keeping(keeper) {
     return [...this.devices.values()].filter(({ keep }) => keep?.some(({ name }) => name === keeper.name));
   }
+
+  #refuse = (/** @type {Keeper} */ keeper) => this.dismiss((device) => this.#keeping(keeper).includes(device), FOREIGN);
 
   #givers = (/** @type {Keeper} */ keeper) => {
     return this.#calls.givers(keeper, this.#keeping(keeper).filter(({ callbacks }) => callbacks?.includes("token")), () => ({ name: "token" }));

@@ -21,6 +21,7 @@ import { Sharing } from "./sharing.js";
  * @property {boolean} [isOnline]
  * @property {boolean} [isClosed] whether the replica is closed, and only sends pending records; see drain.js
  * @property {boolean} [isDownload] whether it is closed, and only catches up
+ * @property {boolean} [isRescue] whether it sends even if it was left disconnected, because nothing would connect it; see former.js
  * @property {boolean} [isReading] whether it has not appended
  * @property {boolean} [isShared] whether it was last told that it is in the shared log; undefined in earlier versions
  * @property {import("./hub.js").Target[]} [keep] the prefixes that a device keeps
@@ -46,6 +47,7 @@ import { Sharing } from "./sharing.js";
  * @property {import("./catalogue.js").Catalogue} catalogue
  * @property {import("./open_files.js").Storage} storage
  * @property {import("./calls.js").Calls} calls
+ * @property {import("./owners.js").Owners | undefined} owners only if the application gives no `user`
  * @property {(url: string) => import("./link.js").Link} linkOf
  * @property {Map<string, Handle>} devices the open devices, which supply tokens to replicas without their own
  * @property {(session: Session) => void} changed is called after each change of the status or the handles
@@ -165,7 +167,7 @@ export class Session {
     const handles = [...this.handles.values()];
     const isWanted = this.isLoaded && handles.some(({ isOnline }) => isOnline);
     if (!isWanted || isNew) this.#online = void this.#online?.end();
-    if (isWanted && this.url) this.#online ??= new Online(this, this.url, this.#hub.linkOf(this.url));
+    if (isWanted && this.url) this.#online ??= new Online(this, this.url, this.#hub.linkOf(this.url), this.#hub.owners);
     this.#hub.calls.check(this, [...handles, ...this.#hub.devices.values()]);
     if (!this.isLoaded && handles.length > 0 && !this.#failure) this.use(IDLE, () => {}).catch(() => {});
     this.report();
@@ -245,10 +247,15 @@ export class Session {
     this.report();
   }
 
-  /** Tells the tabs that the replica was removed. */
-  dismiss() {
-    this.handles.forEach(({ id, post }) => post({ news: { id, removed: REMOVED } }));
-    this.handles.clear();
+  /**
+   * Tells the tabs that the replica was removed, or closes it in all of them for another reason.
+   *
+   * @param {import("../error.js").SentError} [reason] with it, drains stay, and report the errors of syncing
+   */
+  dismiss(reason) {
+    for (const { id, post, isClosed } of this.handles.values()) {
+      if (!(reason && isClosed) && this.handles.delete(id)) post({ news: { id, removed: reason ?? REMOVED } });
+    }
   }
 
   /**

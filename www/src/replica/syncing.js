@@ -43,12 +43,12 @@ import { NO_BYTES, cursorOf, join, numberOf, partsOf, recordsIn, textOf } from "
  * - `call` runs an application callback, and returns its result, or undefined if no tab provides the callback.
  * - `open` must precede any use of the logs, and lasts until `rest` or `recover`. `rest` waits for a change or notice.
  * - `wait` is like `rest` with a timeout of `ms`, and returns whether it timed out. `pause` waits up to `ms`.
- * - `follow` reconnects to the stream within `ms`.
+ * - `follow` reconnects to the stream within `ms`. `peek` returns one notice, even at the limit of live readers.
  * - `report` tells the tabs what has changed. `recover` first opens the logs again, if they caused the error.
  *
  * @typedef {{ do: "request", request: import("../sending.js").Request } | { do: "fetch", route: string, query?: string, request?: object, bytes?: number }
  *   | { do: "call", name: "rebase" | "resend", args: unknown[] } | { do: "wait" | "pause" | "follow", ms: number }
- *   | { do: "open" | "rest" | "report" } | { do: "recover", error: unknown }} Step
+ *   | { do: "open" | "rest" | "report" | "peek" } | { do: "recover", error: unknown }} Step
  */
 
 /**
@@ -354,7 +354,8 @@ export class Syncing {
     // Earlier versions did not store the life. Without it, the stream counts as lost only if the server has never removed a stream.
     const isLost = wasSeen && (lastLife ? numberOf(lastLife) : 1) > removedLife;
     const expires = Boolean(headers?.["stream-ttl"]);
-    const isWanted = revive ?? (!wasSeen || expires);
+    // `clear` stores life 0 after a deletion, which the server may forget.
+    const isWanted = revive ?? (removal !== "deleted" && lastLife !== "0" && (!wasSeen || expires));
     const isUndeleted = wasSeen ? isLost || (expires && removal === "expired") : removal !== "deleted";
     if (!headers || !(isWanted || isUndeleted)) {
       const cause = removal ? `it ${removal === "deleted" ? "was deleted" : "has expired"}` : "it may have been deleted on purpose";
@@ -553,7 +554,10 @@ export class Syncing {
       last = yield* this.#ask();
     } catch (error) {
       const isNew = /** @type {any} */ (error).status === 404 && copy.recovery.phase === "unseen";
-      if (!isNew || !create || revive === false) throw error;
+      if (!isNew || !create) throw error;
+      // Only a notice says whether the stream was deleted.
+      const notice = revive ? {} : yield { do: "peek" };
+      if (!notice || notice.removal === "deleted" || !(revive || GONE.includes(notice.kind))) throw error;
       yield* this.#put(create);
       last = yield* this.#ask();
     }

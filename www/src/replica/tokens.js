@@ -1,5 +1,5 @@
 // Selects the token for a replica's requests. All replicas of a server share one token. If the server rejects it for a
-// stream, that stream's replica switches to its own token.
+// stream, that stream's replica switches to its own token. Replicas without a `user` share none; see owners.js.
 
 import { Passing } from "../answer.js";
 import { Remote } from "../remote.js";
@@ -9,7 +9,7 @@ import { within } from "../waiting.js";
 /** @typedef {{ text: string | undefined, source: Source, asker: Signer, hasWorked: boolean, delays: number }} Token */
 
 /** If a `token` callback takes longer than this, the next replica that needs a token calls its own callback. */
-const PATIENCE_MS = 500;
+export const PATIENCE_MS = 500;
 /** The maximum token size that the server accepts. */
 const TOKEN_BYTES_MAX = 32 << 10;
 
@@ -34,6 +34,7 @@ export class Source {
 export class Signer {
   #givers;
   #borrowed;
+  #check;
   #own = new Source();
   #source;
   /** Counts token failures, to rotate through the tabs' callbacks. */
@@ -43,11 +44,13 @@ export class Signer {
    * @param {Source} shared
    * @param {() => Giver[]} givers this replica's `token` callbacks
    * @param {() => Giver[]} borrowed the callbacks of the server's other replicas, used if this replica has none
+   * @param {(text: string) => Promise<void> | undefined} check throws if the token must not be used
    */
-  constructor(shared, givers, borrowed) {
+  constructor(shared, givers, borrowed, check) {
     this.#source = shared;
     this.#givers = givers;
     this.#borrowed = borrowed;
+    this.#check = check;
   }
 
   /** @throws {Passing} */
@@ -56,13 +59,12 @@ export class Signer {
       const own = this.#givers();
       const givers = own.length > 0 ? own : this.#borrowed();
       try {
-        const text = await givers[this.#turn % givers.length]?.();
-        // Reject an invalid token here: it would fail all replicas' requests, and leak in the error from `Headers`.
-        if (text && (text.length > TOKEN_BYTES_MAX || /[^\t -~\x80-\xff]/.test(text.trim()))) throw new Error("HTTP does not allow its result; check the token for line breaks, and its length");
-        return { text: text?.trim(), source, asker: this, hasWorked: false, delays: 0 };
+        const text = await textFrom(givers[this.#turn % givers.length]);
+        if (text) await this.#check(text);
+        return { text, source, asker: this, hasWorked: false, delays: 0 };
       } catch (error) {
         this.#turn++;
-        throw new Passing(`the function \`token\` has failed: ${/** @type {Error} */ (error).message}`);
+        throw error;
       }
     });
   }
@@ -100,7 +102,19 @@ export class Signer {
   }
 }
 
-/** @param {string} url @param {Token} token */
+/** @param {Giver | undefined} giver @throws {Passing} */
+export async function textFrom(giver) {
+  try {
+    const text = await giver?.();
+    // Reject an invalid token here: it would fail all replicas' requests, and leak in the error from `Headers`.
+    if (text && (text.length > TOKEN_BYTES_MAX || /[^\t -~\x80-\xff]/.test(text.trim()))) throw new Error("HTTP does not allow its result; check the token for line breaks, and its length");
+    return text?.trim();
+  } catch (error) {
+    throw new Passing(`the function \`token\` has failed: ${/** @type {Error} */ (error).message}`);
+  }
+}
+
+/** @param {string} url @param {Pick<Token, "text">} token */
 export function remoteOf(url, { text }) {
   return new Remote(url, text ? { authorization: `Bearer ${text}` } : {}, "token");
 }

@@ -8,6 +8,7 @@ import { serve } from "../leading.js";
 import { whenUnlocked } from "../open_file.js";
 import { Hub } from "./hub.js";
 import { MemoryDirectory } from "./memory.js";
+import { nameOf } from "./options.js";
 import { RESERVE_BYTES_MIN } from "./room.js";
 
 /** An empty file. If it is missing later, the browser has deleted the data of the site. */
@@ -65,7 +66,7 @@ serve({
         return log?.getFileHandle(DATA).then((file) => file.getFile()).then(({ size, lastModified }) => `${size} ${lastModified}`, () => "");
       }),
       remove: (name) => inDirectory((parent) => whenUnlocked(() => parent.removeEntry(name, { recursive: true }))),
-    });
+    }, undefined, home.includes(await nameOf("")));
   },
 });
 

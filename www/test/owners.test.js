@@ -1,0 +1,118 @@
+// Tests that people who share a device stay apart, although the application gives no `user`.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { join } from "node:path";
+import { test } from "node:test";
+
+import { Device, Replica } from "../src/node/replica.js";
+import { NEEDS_EARLIER, extractEarlier } from "./earlier.js";
+import { PROGRAM } from "./program.js";
+import { ask, filesWith, intercept, messages, open, opened, scratch, server, tokenFor, until } from "./replicas.js";
+
+const FOREIGN = { kind: "Refused", message: /belongs to another user/ };
+const urlOf = (/** @type {string} */ stream) => `${server.url}v1/stream/${stream}`;
+const directoryOf = (/** @type {string} */ device) => join(scratch.path, device);
+const noToken = () => Promise.reject(new Error("no network"));
+let issued = 0;
+
+/** Each returns a new token of a user. @satisfies {Record<string, (user: string) => Promise<string>>} */
+const ISSUERS = {
+  jwt: (user) => tokenFor({ user, admin: ["*"], ttl_seconds: 600 + issued++ }),
+  opaque: async (user) => execFileSync(PROGRAM, ["token", join(scratch.path, "tokens"), user, "--admin", "*", "--another"], { encoding: "utf8", stdio: "pipe" }).trim(),
+};
+
+/** @param {string} device @param {import("../src/replica.js").DeviceOptions} options */
+async function openDevice(device, options) {
+  const opening = await Device.open({ directory: directoryOf(device), ...options });
+  opened.push(opening);
+  return opening;
+}
+
+for (const [kind, issue] of Object.entries(ISSUERS)) {
+  test(`another user's ${kind} token neither reads nor sends a copy, and a renewed one keeps it`, async (t) => {
+    const [ann, renewed, bob, unused] = [await issue("ann"), await issue("ann"), await issue("bob"), await issue("bob")];
+    const first = await open(kind, kind, { token: () => ann });
+    await first.append("confirmed");
+    await first.settled();
+    await assert.rejects(open(kind, kind, { token: bob }), FOREIGN);
+    const goOnline = intercept(t, () => Promise.reject(new Error("no network")));
+    await first.append("pending");
+    await first.close();
+    await assert.rejects(open(kind, kind, { token: unused }), kind === "jwt" ? FOREIGN : { kind: "Unavailable" });
+    for (const token of [ann, noToken]) {
+      const offline = await open(kind, kind, { token });
+      assert.deepEqual(offline.shown, ["confirmed", "pending?"]);
+      await offline.close();
+    }
+    goOnline();
+
+    await assert.rejects(open(kind, kind, { token: async () => bob, online: false }), FOREIGN);
+    await assert.rejects(openDevice(kind, { token: bob, keep: urlOf("") }), FOREIGN);
+    const device = await openDevice(kind, { token: bob });
+    await until(() => FOREIGN.message.test(`${device.status.error}`));
+    await assert.rejects(open(kind, kind, { token: undefined }), FOREIGN);
+    await (await open(`${kind}-of-bob`, kind, { token: bob })).settled();
+    await device.close();
+    assert.deepEqual(await messages(kind), ["confirmed"]);
+
+    await (await open(kind, kind, { token: renewed })).settled();
+    assert.deepEqual([await messages(kind), filesWith(kind, ann)], [["confirmed", "pending"], []]);
+    await Replica.removeAll({ directory: directoryOf(kind) });
+    await (await open(kind, kind, { token: bob })).settled();
+  });
+
+  test(`a copy that has never been connected belongs to its ${kind} token`, async () => {
+    const name = `held-${kind}`;
+    const replica = await open(name, name, { token: await issue("ann"), online: false });
+    await replica.append("pending");
+    await replica.close();
+    await assert.rejects(open(name, name, { token: await issue("bob") }), FOREIGN);
+  });
+}
+
+test("after a start without a token, another user's token empties and closes the replica and the device", async () => {
+  const [ann, bob, keep] = [await ISSUERS.jwt("ann"), await ISSUERS.jwt("bob"), urlOf("late/")];
+  await ask("PUT", "stream/late/note", ["of ann"]);
+  const first = await openDevice("late", { token: ann, keep });
+  await first.settled();
+  await first.close();
+  await assert.rejects(open("late/note", "late", { token: bob }), FOREIGN);
+
+  let isLoggedIn = false;
+  const token = () => (isLoggedIn ? bob : noToken());
+  const [replica, device] = [await open("late/note", "late", { token }), await openDevice("late", { token, keep })];
+  assert.deepEqual(replica.shown, ["of ann"]);
+  isLoggedIn = true;
+  await until(() => [replica, device].every(({ status }) => FOREIGN.message.test(`${status.error}`)) && replica.shown.length === 0);
+  await assert.rejects(replica.append("of bob"), FOREIGN);
+  await assert.rejects(device.documents(), FOREIGN);
+});
+
+test("a replica does not use the token of another user's open replica", async () => {
+  await (await open("apart/ann", "apart", { token: await ISSUERS.jwt("ann") })).settled();
+  await ask("PUT", "stream/apart/diary", ["of ann"]);
+  const replica = await open("apart/diary", "apart", { token: await tokenFor({ user: "bob", read: ["other"] }) });
+  await until(() => /403/.test(`${replica.status.error}`));
+  assert.deepEqual(replica.shown, []);
+});
+
+test("a token that the server rejects owns no copy", async () => {
+  const wrong = await open("wrong", "wrong", { token: "a-token-of-another-server" });
+  await wrong.append("pending");
+  await until(() => /401/.test(`${wrong.status.error}`));
+  await wrong.close();
+  await (await open("wrong", "wrong", { token: await ISSUERS.jwt("ann") })).settled();
+  assert.deepEqual(await messages("wrong"), ["pending"]);
+});
+
+test("a copy of an earlier version opens whole, and belongs to its next token", NEEDS_EARLIER, async () => {
+  const earlier = await import(`file://${extractEarlier(directoryOf("package"))}/src/node/replica.js`);
+  const stored = await earlier.Replica.open(urlOf("earlier"), { directory: directoryOf("earlier"), online: false, create: true });
+  await stored.append("pending");
+  await stored.close();
+  const replica = await open("earlier", "earlier", { token: await ISSUERS.jwt("ann") });
+  await replica.settled();
+  assert.deepEqual(replica.shown, ["pending"]);
+  await assert.rejects(open("earlier", "earlier", { token: await ISSUERS.jwt("bob") }), FOREIGN);
+});
