@@ -15,7 +15,7 @@ import * as Y from "yjs";
 
 import { createStore } from "../src/adapters/react.js";
 import { proglogCollectionOptions } from "../src/adapters/tanstack-db.js";
-import { merge } from "../src/adapters/updates.js";
+import { merge, summarize } from "../src/adapters/updates.js";
 import { ProglogProvider } from "../src/adapters/yjs.js";
 import { seeded } from "./order.js";
 import { PROGRAM, Scratch, Server } from "./program.js";
@@ -133,15 +133,15 @@ test("Yjs: a refused record that is no update stays set aside", async () => {
   assert.deepEqual([(await replica.refused()).length, errors.length], [1, 1]);
 });
 
-test("Yjs: a provider that is destroyed before it has loaded appends nothing twice, and a deleted document can stay deleted", async () => {
+test("Yjs: a provider that is destroyed before it has loaded appends nothing twice, and a deleted document stays deleted", async () => {
   const ann = await openDoc("strict", "ann");
   ann.text.insert(0, "once");
   await ann.provider.destroy();
   await new ProglogProvider(`${server.url}v1/stream/strict`, ann.doc, { token: admin, directory: join(scratch.path, "ann") }).destroy();
   assert.equal((await removals("strict")).nextOffset, 1);
   await request("DELETE", "stream/strict");
-  for (const device of ["ann", "bob"]) {
-    const { replica } = await openDoc("strict", device, { revive: false });
+  for (const device of ["bob", "ann"]) {
+    const { replica } = await openDoc("strict", device);
     await becomes(() => /it was deleted/.test(`${replica.status.error}`), true);
   }
 });
@@ -261,6 +261,28 @@ test("Yjs: a redacted update is not sent again after its gap has gone with the h
   for (const { text } of [ann, bob]) await becomes(() => `${text}`, "!hello ");
   assert.deepEqual(filesWith("forgotten-private", ["ann", "bob"]), []);
 });
+
+for (const hasHistory of [true, false]) {
+  test(`Yjs: a redaction below a summary is not undone, ${hasHistory ? "and keeps the other text" : "and keeps only the later text if the history is gone"}`, async () => {
+    const name = `below-${hasHistory}`;
+    let ann = await openDoc(name, "ann");
+    for (const word of ["one ", `${name}-private `, "three"]) ann.text.insert(ann.text.length, word), await ann.provider.settled();
+    assert.ok(await ann.replica.summarize((it) => summarize(it.summary, it.confirmed, true), { history: hasHistory ? "keep" : undefined }));
+    ann.text.insert(ann.text.length, " four");
+    await ann.provider.settled();
+    const bob = await openDoc(name, "bob");
+    await bob.provider.settled();
+    await ann.provider.destroy();
+    await request("DELETE", `records/${name}?offset=1`);
+    const left = hasHistory ? "one three four" : " four";
+    await becomes(() => `${bob.text}`, left);
+    ann = await openDoc(name, "ann");
+    await ann.provider.settled();
+    ann.text.insert(ann.text.length, "!");
+    for (const { text } of [ann, bob, await openDoc(name, "eve")]) await becomes(() => `${text}`, `${left}!`);
+    await becomes(() => filesWith(`${name}-private`, ["ann", "bob", "eve", "logs/streams"]), []);
+  });
+}
 
 test("Yjs: what a cut or a restore takes comes back from a device that is not its author", async () => {
   const [ann, bob] = [await openDoc("lost", "ann"), await openDoc("lost", "bob")];

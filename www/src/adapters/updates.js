@@ -119,8 +119,49 @@ export function erasure(update) {
   } catch {
     return undefined;
   }
-  // Encode the update by hand: zero structs, then a delete set with one range per item. All numbers are LEB128.
-  const numbers = [0, structs.length, ...structs.flatMap(({ id, length }) => [id.client, 1, id.clock, length])];
+  return deletion(structs.map(({ id, length }) => [id.client, id.clock, length]));
+}
+
+/**
+ * Returns an update that deletes everything that an earlier summary has, and that the summary and records lack.
+ *
+ * @param {{ bytes: Uint8Array }} earlier
+ * @param {{ bytes: Uint8Array } | undefined} summary
+ * @param {{ value?: any }[]} entries
+ */
+export function erasureOfLost(earlier, summary, entries) {
+  const [ends, starts] = [new Map(), new Map()];
+  for (const { id, length } of structsOf(earlier, [])) ends.set(id.client, id.clock + length);
+  /** @type {number[][]} */
+  const lost = [];
+  const loseUpTo = (/** @type {number} */ client, /** @type {number} */ clock) => {
+    const [start, end] = [starts.get(client) ?? 0, Math.min(clock, ends.get(client) ?? 0)];
+    if (start < end) lost.push([client, start, end - start]);
+  };
+  for (const { id, length } of structsOf(summary, entries)) {
+    loseUpTo(id.client, id.clock);
+    starts.set(id.client, id.clock + length);
+  }
+  for (const client of ends.keys()) loseUpTo(client, Infinity);
+  return deletion(lost);
+}
+
+/**
+ * Returns the structs of a summary and records, in order for each client. Includes those that wait for a missing update.
+ *
+ * @param {{ bytes: Uint8Array } | undefined} summary
+ * @param {{ value?: any }[]} entries
+ */
+function structsOf(summary, entries) {
+  const doc = new Y.Doc();
+  apply(doc, summary, entries);
+  return Y.decodeUpdate(Y.encodeStateAsUpdate(doc)).structs.filter((struct) => !(struct instanceof Y.Skip));
+}
+
+/** Returns an update that deletes ranges. @param {number[][]} ranges the client, first clock and length of each */
+function deletion(ranges) {
+  // Encode the update by hand: zero structs, then a delete set with one entry per range. All numbers are LEB128.
+  const numbers = [0, ranges.length, ...ranges.flatMap(([client = 0, ...range]) => [client, 1, ...range])];
   const bytes = [];
   for (let number of numbers) {
     for (; number >= 128; number = Math.floor(number / 128)) bytes.push(128 + (number % 128));

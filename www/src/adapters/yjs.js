@@ -1,7 +1,8 @@
 // The entry `proglog/yjs`: keeps a Y.Doc on the device and in a stream. Each record is an update.
 //
 // A Y.Doc cannot forget an update, and later updates depend on it. So if the stream loses updates, the provider appends
-// them again. For a redacted update, it first deletes the inserted content, so that only the positions are resent.
+// them again. For a redacted update, it first deletes the inserted content, so that only the positions are resent. A
+// summary does not say which content came from which update, so after a redaction below it, all that the stream lacks is deleted.
 
 import { Replica } from "proglog/replica";
 import { Awareness } from "y-protocols/awareness";
@@ -9,7 +10,7 @@ import * as Y from "yjs";
 
 import { HOME_OPTIONS } from "../replica/options.js";
 import { Presence, follows } from "./presence.js";
-import { HAS_EDITS, STRAY, apply, erasure, merge, missing, summarize } from "./updates.js";
+import { HAS_EDITS, STRAY, apply, erasure, erasureOfLost, merge, missing, summarize } from "./updates.js";
 
 /** @typedef {import("proglog/replica").Entry} Entry */
 /** @typedef {import("proglog/replica").Change} Change */
@@ -80,6 +81,10 @@ export class ProglogProvider extends Connector {
 
   /** The replica's contents. @type {Pick<Change, "summary" | "pending"> & { confirmed: Entry[] }} */
   #stored = { summary: undefined, confirmed: [], pending: [] };
+  /** The stream's redacted ranges at the last reset. @type {Change["redacted"]} */
+  #redacted = [];
+  /** Set while the document may have redacted content that is not deleted yet. @type {Promise<void> | undefined} */
+  #erasing;
   /** Whether the document had content at construction, or got some from another provider during loading. */
   #hasOtherContent;
   /** Whether the app made edits inside one of this provider's transactions. They are sent with the next append. */
@@ -171,6 +176,7 @@ export class ProglogProvider extends Connector {
     do {
       await this.saved();
       await replica.settled();
+      await this.#erasing;
     } while (this.#appending);
     const refused = (await replica.refused()).find(({ reason }) => reason.kind === "Refused");
     if (refused && this.#missing()) throw refused.reason;
@@ -333,6 +339,9 @@ export class ProglogProvider extends Connector {
     const isNew = reset && (erasures.length > 0 || !this.#isOnlySummarized(change));
     const entries = reset ? [...erasures, ...confirmed, ...pending] : this.#unapplied(change);
     if (reset) {
+      const earlier = this.#stored.summary;
+      if (earlier && countBelow(change.redacted, earlier.offset) > countBelow(this.#redacted, earlier.offset)) this.#eraseLost(earlier);
+      this.#redacted = change.redacted;
       this.#mayLack ||= isNew && (this.#stored.summary !== undefined || this.#stored.confirmed.length > 0);
       this.#stored = { summary, confirmed: [], pending };
       this.#bytes = 0;
@@ -348,6 +357,27 @@ export class ProglogProvider extends Connector {
     }
     this.#report(apply(this.doc, isNew ? summary : undefined, entries, this));
     this.#maintain(isAuthor);
+  }
+
+  /**
+   * Deletes the content of an earlier summary that the stream lacks. Waits for the whole stream, so that it deletes no more.
+   *
+   * @param {{ bytes: Uint8Array }} earlier
+   */
+  #eraseLost(earlier) {
+    const before = this.#erasing;
+    const erase = async () => {
+      await before;
+      await (await this.whenLoaded).settled();
+      const { summary, confirmed, pending } = this.#stored;
+      // Apply the summary too, because it may be a corrected one.
+      this.#notify(() => apply(this.doc, summary, [{ value: erasureOfLost(earlier, summary, [...confirmed, ...pending]) }], this));
+      if (this.#erasing !== erasing) return;
+      [this.#erasing, this.#mayLack] = [undefined, true];
+      this.#maintain(false);
+    };
+    /** @type {Promise<void>} */
+    const erasing = (this.#erasing = erase().catch((error) => void (error.kind === "Closed" || this.#fail(error))));
   }
 
   /**
@@ -432,6 +462,7 @@ export class ProglogProvider extends Connector {
 
   /** Returns an update with the document's changes that are neither stored nor queued. */
   #missing() {
+    if (this.#erasing) return undefined;
     const { summary, confirmed, pending } = this.#stored;
     const unstored = [...this.#unanswered.keys(), this.#waiting].flat().map((value) => ({ value }));
     return missing(this.doc, summary, [...confirmed, ...pending, ...unstored]);
@@ -453,4 +484,9 @@ export class ProglogProvider extends Connector {
     this.#presence = undefined;
     await presence?.close();
   }
+}
+
+/** Returns how many offsets of the ranges are below `end`. @param {Change["redacted"]} ranges @param {bigint} end */
+function countBelow(ranges, end) {
+  return ranges.reduce((sum, [first, last]) => (first < end ? sum + (last < end ? last + 1n : end) - first : sum), 0n);
 }
