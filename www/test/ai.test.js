@@ -87,7 +87,7 @@ test("leaving does not stop an answer; a stop does, before the backend has answe
   await Promise.all([resumed, run.written]);
   assert.deepEqual([other.status, run.signal.aborted, run.ended.isAborted, textOf(run.ended.responseMessage)], ["ready", true, true, "ab"]);
 
-  const question = { chatId: app.id, messages: [], trigger: /** @type {const} */ ("submit-message"), messageId: undefined, abortSignal: undefined };
+  const question = { chatId: app.id, messages: run.ended.messages, trigger: /** @type {const} */ ("submit-message"), messageId: undefined, abortSignal: undefined };
   await Promise.all([app.transport.sendMessages(question), app.transport.stop(app.id)]);
   app.runs[1].send(START);
   await until(() => app.runs[1].signal.aborted);

@@ -834,3 +834,67 @@ test("without a history, removing a running answer erases its pieces", async () 
   assert.equal((await read()).status, 404);
   await Promise.allSettled([model.close(), written]);
 });
+
+describe("without a history", () => {
+  /** Loads the chat from the app's database. @param {Backend} backend */
+  const load = (backend) => backend.open({ messages: plain(backend.stored) }, { follows: false });
+  /** @param {Backend} backend @param {Tab} tab @param {string} text */
+  const send = (backend, tab, text) => tab.sendMessage({ text }).then(() => Promise.all(backend.written));
+  const storedIn = (/** @type {Backend} */ { stored }) => stored.map(textOf).join(" ");
+
+  test("an outdated tab erases no turn, whether it asks or regenerates, and stops no answer", async () => {
+    const echo = new Echo();
+    const backend = new Backend(undefined, echo.generate, { timeoutSeconds: 6 });
+    const [tab, empty] = [load(backend), load(backend)];
+    await send(backend, tab, "a");
+    const [asking, regenerating] = [load(backend), load(backend)];
+    echo.shut();
+    const sent = send(backend, tab, "b");
+    await show([tab], "streaming", "a", "A!", "b", "B");
+    await asking.sendMessage({ text: "c" });
+    assert.match(`${asking.error}`, OUTDATED);
+    echo.open();
+    await sent;
+    const beforeRegeneration = load(backend);
+    await tab.regenerate();
+    await Promise.all([...backend.written, regenerating.regenerate(), ...[asking, empty].map((it) => it.sendMessage({ text: "d" }))]);
+    await beforeRegeneration.sendMessage({ text: "e" });
+    for (const { error } of [asking, regenerating, empty, beforeRegeneration]) assert.match(`${error}`, OUTDATED);
+    assert.deepEqual([storedIn(backend), backend.asked.length], ["a A! b B!", 3]);
+  });
+
+  test("a current tab edits and drops any message, and goes on after a turn that was not stored", async (t) => {
+    const backend = new Backend(undefined, new Echo().generate, { timeoutSeconds: 1 });
+    for (const text of ["a", "b", "c"]) await send(backend, load(backend), text);
+    const storedMs = Date.now();
+    await until(() => Date.now() > storedMs + 100);
+    const tab = load(backend);
+    await tab.sendMessage({ text: "edited", messageId: `${tab.messages[2]?.id}` });
+    await Promise.all(backend.written);
+    assert.equal(storedIn(backend), "a A! edited EDITED!");
+    tab.messages = tab.messages.slice(0, 2);
+    await send(backend, tab, "d");
+    t.mock.method(console, "error", () => {});
+    t.mock.method(backend, "store", () => assert.fail("the database is down"), { times: 1 });
+    await send(backend, tab, "lost");
+    await send(backend, load(backend), "e");
+    assert.equal(storedIn(backend), "a A! d D! e E!");
+  });
+
+  test("a tab brings back neither a removed message nor a deleted chat", async () => {
+    const backend = new Backend(undefined, new Echo().generate);
+    const tab = load(backend);
+    await send(backend, tab, "a");
+    await backend.answers.remove({ ...backend.who, id: `${backend.stored.pop()?.id}` });
+    const current = load(backend);
+    await send(backend, tab, "b");
+    await send(backend, current, "c");
+    assert.equal(storedIn(backend), "a c C!");
+    await backend.answers.delete(backend.who);
+    backend.stored = [];
+    await send(backend, current, "d");
+    await send(backend, load(backend), "e");
+    assert.deepEqual([storedIn(backend), OUTDATED.test(`${tab.error}`), OUTDATED.test(`${current.error}`)], ["e E!", true, true]);
+    await assert.rejects(backend.answers.replace({ ...backend.who, message: { ...question("f"), metadata: new Set() } }), /JSON cannot store this Set/);
+  });
+});

@@ -2,14 +2,15 @@
 
 import * as sdk from "ai";
 
-import { checkName, checkOptions, invalid } from "../../check.js";
+import { asArgument, checkName, checkOptions, invalid } from "../../check.js";
 import { digest } from "../../digest.js";
+import { toJson } from "../../json.js";
 import { Remote } from "../../remote.js";
 import { pause } from "../../waiting.js";
 import { ChatCache } from "./cache.js";
 import { sharedCount } from "./difference.js";
 import { assemble } from "./generate.js";
-import { changeOf, checkMessages, takerOf } from "./proposal.js";
+import { changeOf, checkMessages, missedTurns, placeOf, takerOf } from "./proposal.js";
 import { OUTDATED, TOO_LARGE, idsIn, requireCurrentSdk, warnOfOldSdk, wishesOf } from "./protocol.js";
 import { Server, unlessDown } from "./server.js";
 import { TIMEOUT_SECONDS } from "./timing.js";
@@ -47,7 +48,7 @@ export class Answers {
    * @param {string} options.url the server's URL
    * @param {string | undefined} options.token needs `create`, `append` and `read` on `answers/*`, and `admin` to remove anything
    * @param {"proglog" | ((chat: Chat) => UIMessage[] | PromiseLike<UIMessage[]>)} [options.history] who keeps the messages: the server, or
-   *   the database that this function reads. Without it, the page's messages are trusted, and pages cannot follow a chat
+   *   the database that this function reads. Without it, the page's messages are trusted unless they lack a turn that `onEnd` has stored, and pages cannot follow a chat
    * @param {boolean} [options.bypassWhenDown] answers questions while the server is down, for the asking page only
    * @param {string} [options.publicUrl] the server's URL or path for browsers; `url` by default
    * @param {number} [options.ttlSeconds] how long an answer's pieces stay after their last use; 3,600 by default
@@ -104,7 +105,7 @@ export class Answers {
     const mayBypass = this.#bypassWhenDown && wishes.turn !== undefined;
     const turns = await this.#turnsOf(options, mayBypass ? this.#server.retryingFor(0) : this.#server);
     const turn = wishes.turn ?? crypto.randomUUID();
-    const beginning = this.#begin(turns, user, turn, sent, wishes);
+    const beginning = this.#begin(turns, user, turn, sent, wishes, Boolean(onEnd));
     const { grant, messages, taker, isFirst, isTooLarge } = (await (mayBypass ? beginning.catch(unlessDown) : beginning)) ?? (await this.#bypass(options, sent, wishes));
     turns.server = this.#server;
 
@@ -199,6 +200,7 @@ export class Answers {
   async replace(options) {
     checkOptions(options, "replace", ["user", "chat", "message"]);
     checkMessages([options.message]);
+    asArgument(() => toJson(options.message));
     await (await this.#erasable(options)).replace(options.message.id, options.message);
   }
 
@@ -222,9 +224,11 @@ export class Answers {
    * @param {string} turn
    * @param {UIMessage[]} sent
    * @param {Wishes} wishes
+   * @param {boolean} stores whether the request has `onEnd`
    * @returns {Promise<Begun>}
    */
-  async #begin(turns, user, turn, sent, { version, drops }) {
+  async #begin(turns, user, turn, sent, wishes, stores) {
+    const [{ version, drops }, isCompared] = [wishes, stores && !this.#history];
     const [pieces, writer, last] = [`${turns.prefix}/${turn}`, crypto.randomUUID(), sent.at(-1)];
     const [grant] = await Promise.all([this.#grant(turns, user, pieces), turns.read(), this.#createPieces(turns, turn)]);
     for (let isAlone = false; ; ) {
@@ -234,7 +238,7 @@ export class Answers {
       // One of the erased turns may have taken this step.
       if (last?.role === "assistant" && this.#history && turns.isBeingDeleted) return { grant };
       const change = this.#history ? changeOf(chat, sent, version, idsIn(drops, chat.messages)) : { drops: [], sets: [] };
-      if (!change) return { grant };
+      if (!change || (isCompared && (await isOutdated(turns, sent, wishes)))) return { grant };
       if (isAlone) change.sets = change.sets.filter((it) => it === last || it.role !== "user");
       if (chat.running) {
         await turns.stop(chat.running.turn);
@@ -242,6 +246,7 @@ export class Answers {
       }
       const isFirst = !turns.offset && this.#history !== undefined;
       const records = recordsOf(chat, change, { type: "turn", turn, writer, ...(last?.role === "assistant" && { id: last.id, step: stepOf(last) }) });
+      if (isCompared) Object.assign(records[0] ?? {}, placeOf(sent));
       if ((await turns.append(records, [413])).status === 413) {
         if (isAlone) return { grant, isTooLarge: true };
         // An earlier question that was too large must not block the later ones.
@@ -347,6 +352,25 @@ export class Answers {
     if (history) turns.cache = this.#cache;
     return turns;
   }
+}
+
+/**
+ * Without a history: returns whether storing the page's messages would erase a turn, or bring back a removed message.
+ *
+ * @param {Turns} turns
+ * @param {UIMessage[]} sent
+ * @param {Wishes} wishes
+ * @returns {Promise<boolean>}
+ */
+async function isOutdated(turns, sent, wishes) {
+  const { goneIds, recorded } = turns;
+  if (sent.some((it) => goneIds.has(it?.id))) return true;
+  const missed = missedTurns(recorded, sent, wishes, goneIds);
+  if (missed.some(({ storedMs }) => storedMs !== undefined)) return true;
+  // No page can load a turn that the app has failed to store.
+  if (missed[0] && (await turns.isKept(missed[0].turn))) return true;
+  // Another turn may have begun during that wait.
+  return turns.recorded.version !== recorded.version && isOutdated(turns, sent, wishes);
 }
 
 /**

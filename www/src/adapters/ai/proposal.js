@@ -1,6 +1,7 @@
 // Decides whether the messages that a page has sent make the chat's next turn.
 
 import { invalid } from "../../check.js";
+import { checksum } from "../../digest.js";
 import { isOnlyId } from "./difference.js";
 import { isSame, progressOf, sortedJson, stepOf, withResults } from "./transcript.js";
 
@@ -81,6 +82,39 @@ export function changeOf(chat, sent, version, droppedIds) {
   });
   const questions = unknown.slice(unknown.findLastIndex((it) => it.role !== "user") + 1).filter((it) => it === last || !isOnlyId(it));
   return { drops, sets: [...answered, ...questions] };
+}
+
+/**
+ * Without a history: returns the turns that the page's messages would erase unseen, the latest first. Only ids can tell,
+ * so it returns none if the page's ids are unknown, as when the app assigns its own.
+ *
+ * @param {Transcript} chat
+ * @param {Message[]} sent
+ * @param {import("./protocol.js").Wishes} wishes
+ * @param {Set<string>} goneIds
+ */
+export function missedTurns(chat, sent, { asked, age }, goneIds) {
+  const turns = [...chat.turns.values()].filter(({ adds }) => adds?.length);
+  const known = new Set(turns.flatMap(({ after, adds = [], id }) => [after, ...adds, ...(id ? [id] : [])]));
+  const place = sent.findLast((it) => it?.role !== "user" || known.has(it.id));
+  if (!known.has(place?.id)) return [];
+  const ids = new Set([...sent.map((it) => it?.id), ...goneIds]);
+  const isEdit = place?.role === "user" && place === sent.at(-1);
+  const missed = [];
+  for (const turn of turns.reverse()) {
+    const { adds: [question = ""] = [], id, end, storedMs } = turn;
+    // An edit or a regeneration drops later messages on purpose. The page has those that were stored before it loaded.
+    const isDropped = isEdit && (question === place.id || (!asked && storedMs !== undefined && !(Date.now() - storedMs < Number(age))));
+    if (checksum(turn.turn) === asked || isDropped || (ids.has(question) && (!end?.id || ids.has(`${id}`)))) break;
+    if (!end?.isFailed) missed.push(turn);
+  }
+  return missed;
+}
+
+/** Returns the ids by which `missedTurns` recognizes a turn. @param {Message[]} sent */
+export function placeOf(sent) {
+  const n = sent.findLastIndex((it) => it?.role === "user");
+  return typeof sent[n]?.id === "string" ? { after: sent[n - 1]?.id, adds: [sent[n].id] } : {};
 }
 
 /** Fails the approved tools that have no result. Otherwise the SDK would refuse every later prompt. @param {Message} answer @returns {Message} */

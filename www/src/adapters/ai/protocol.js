@@ -14,6 +14,8 @@ import { ProglogError } from "../../error.js";
  * @property {string | undefined} [turn] the id that the page gives a new turn, or that of the turn to stop
  * @property {string | undefined} [unanswered] with a stop: a turn whose request has failed for the page, but may still begin
  * @property {string | undefined} [version] the version of the chat that the page shows
+ * @property {string | undefined} [asked] from a page that does not follow the chat: the checksum of its own last turn
+ * @property {string | undefined} [age] from such a page that has not asked yet: how many milliseconds ago it began to load
  * @property {string | undefined} [follow] asks for the whole chat, and for where to follow it
  * @property {string | undefined} [has] the fingerprint of the messages that the page has loaded; see difference.js
  * @property {string | undefined} [drops] the failed messages that the page has dropped; see {@link dropsOf}
@@ -56,7 +58,8 @@ export function wishesOf(request) {
   // A turn's id becomes a stream's name, so it must be longer than the names of the chat's other streams.
   const turn = find(/; ?turn=([\w-]{16,40})[;,]/);
   const unanswered = find(/; ?unanswered=([\w-]{16,40})[;,]/);
-  return { turn, unanswered, version: find(/; ?version=([\w-]+)/), follow: find(/; ?follow=(1)/), has: find(/; ?has=(\d{1,9}-[\w-]+)/), drops: find(/; ?drops=(\w+)/) };
+  const [asked, age] = [find(/; ?asked=([\w-]+)/), find(/; ?age=(\d+)/)];
+  return { turn, unanswered, asked, age, version: find(/; ?version=([\w-]+)/), follow: find(/; ?follow=(1)/), has: find(/; ?has=(\d{1,9}-[\w-]+)/), drops: find(/; ?drops=(\w+)/) };
 }
 
 /**

@@ -26,7 +26,7 @@ import { isToolUIPart } from "ai";
  * @typedef {{ type: "end", turn: string, id?: string | undefined, retry?: string | undefined, isFailed?: boolean, ms: number }} EndRecord
  */
 /** @typedef {{ type: "stored", turn: string, ms: number, isLate?: boolean }} StoredRecord the app's own history has the turn. A late one may differ from the stream's */
-/** @typedef {{ type: "remove", id: string, version: string }} RemoveRecord a `message` record may follow with a replacement */
+/** @typedef {{ type: "remove", id: string, version: string, isGone?: boolean }} RemoveRecord unless `isGone`, a `message` record may follow with a replacement */
 /** @typedef {TurnRecord | MessageRecord | EndRecord | StoredRecord | RemoveRecord} ChatRecord */
 /** @typedef {TurnRecord & { end?: EndRecord, storedMs?: number }} Turn */
 

@@ -3,6 +3,7 @@
 import { HttpChatTransport, generateId } from "ai";
 
 import { checkOptions, invalid } from "../../check.js";
+import { checksum } from "../../digest.js";
 import { ProglogError } from "../../error.js";
 import { Late, pause, within } from "../../waiting.js";
 import { Connection, isLasting } from "./connection.js";
@@ -36,6 +37,8 @@ class Activity {
   turn;
   /** The turn of the latest question, until the backend has taken it. @type {string | undefined} */
   unanswered;
+  /** The turn of the latest question that the backend has taken. @type {string | undefined} */
+  accepted;
   /** The latest answer that the page has asked for. @type {Reading | undefined} */
   asked;
   /** The last answer whose reading ended by itself. @type {{ url: string, isDisconnected: boolean } | undefined} */
@@ -134,7 +137,9 @@ export class ProglogChatTransport {
     // Replace the SDK's abort signal, so that the question is sent even if its component unmounts.
     const send = async (/** @type {AbortSignal} */ discarded) => {
       activity.unanswered = submission.turn;
-      const accept = acceptOf("text/event-stream", { turn: activity.unanswered, version: follower?.version, drops: dropsOf(failed.drops(messages)) });
+      const own = activity.accepted ? { asked: checksum(activity.accepted) } : { age: `${Math.ceil(performance.now() - this.#loadedMs)}` };
+      const known = follower ? { version: follower.version } : own;
+      const accept = acceptOf("text/event-stream", { turn: activity.unanswered, ...known, drops: dropsOf(failed.drops(messages)) });
       const needed = follower && this.#options.onlyNewMessages ? follower.onlyNew(messages) : messages;
       const body = await this.#backend({ accept }).sendMessages({ ...request, messages: needed, abortSignal: discarded });
       return reading.fromResponse(body, abortSignal);
@@ -146,7 +151,7 @@ export class ProglogChatTransport {
     });
     activity.submission = submission;
     activity.sending = sent.then(({ grant }) => {
-      activity.unanswered = undefined;
+      [activity.unanswered, activity.accepted] = [undefined, turnOf(grant)];
       failed.keep(messages);
       follower?.accept(turnOf(grant), messages);
     }, (error) => {

@@ -162,6 +162,30 @@ export class Turns {
     }
   }
 
+  /**
+   * Returns whether `onEnd` has stored a turn, or is going to. Waits a while for a sign that its backend is alive.
+   *
+   * @param {string} turn
+   */
+  async isKept(turn) {
+    const { requestMs, retryMs } = this.server.timing;
+    for (let waitedMs = 0, first; waitedMs < requestMs; waitedMs += retryMs / 4) {
+      const { end, storedMs } = this.recorded.turns.get(turn) ?? {};
+      if (storedMs !== undefined) return true;
+      if (end && Date.now() - end.ms > requestMs) return false;
+      const { next } = await this.server.request("HEAD", `stream/${this.prefix}/${turn}`, { allowed: [404] });
+      if (!end && next !== (first ??= next)) return true;
+      await pause(retryMs / 4);
+      await this.read();
+    }
+    return false;
+  }
+
+  /** The ids of the messages that were removed, and not replaced. */
+  get goneIds() {
+    return new Set(this.#records.flatMap((it) => (it.type === "remove" && it.isGone ? [it.id] : [])));
+  }
+
   /** Stops a turn's answer, whether its backend runs or has died, and records how far it came. @param {string} turn */
   async stop(turn) {
     const pieces = `${this.prefix}/${turn}`;
@@ -184,7 +208,7 @@ export class Turns {
     while ((this.offset || isNew) && !this.#records.some((it) => it.type === "remove" && it.version === version)) {
       const { running } = this.recorded;
       if (running && (await this.#hasAnswer(running, id))) await this.stop(running.turn);
-      else await this.append([{ type: "remove", id, version }, ...(message ? [/** @type {const} */ ({ type: "message", message })] : [])]);
+      else await this.append([{ type: "remove", id, version, ...(!message && !this.history && { isGone: true }) }, ...(message ? [/** @type {const} */ ({ type: "message", message })] : [])]);
     }
     if (isNew) await this.announce();
     for (const turn of this.recorded.turns.values()) {
@@ -216,9 +240,9 @@ export class Turns {
     await this.read();
     const { running } = this.recorded;
     if (running) await this.stop(running.turn);
-    const chat = typeof this.history === "function" ? await this.chat() : new Transcript();
+    const chat = typeof this.history === "function" ? await this.chat() : this.history ? new Transcript() : this.recorded;
     // What an earlier deletion has hidden must stay hidden.
-    const hidden = this.#records.flatMap((it) => (it.type === "remove" && typeof this.history === "function" ? [it.id] : []));
+    const hidden = this.#records.flatMap((it) => (it.type === "remove" && this.history !== "proglog" ? [it.id] : []));
     const ids = [...new Set([...chat.messages.map((it) => it.id), ...chat.addedIds, ...hidden])];
     // Without its stream, the chat would look like one whose turns have expired, and whose waiting tools have not run.
     await server.erase(this.stream, { keepsFirst: ids.length > 0 });
@@ -226,7 +250,7 @@ export class Turns {
     // Hide what the app's history has until the app has deleted it, and what an `onEnd` that is under way may store.
     const version = crypto.randomUUID();
     while (ids.length > 0 && !this.#records.some((it) => it.type === "remove" && it.version === version)) {
-      await this.append(ids.map((id) => ({ type: "remove", id, version })));
+      await this.append(ids.map((id) => ({ type: "remove", id, version, ...(!this.history && { isGone: true }) })));
     }
     const names = [];
     for await (const name of server.names("streams", prefix)) names.push(name);

@@ -89,7 +89,7 @@ export class Writer {
     turns.server = server.retryingFor(!history ? 0 : isStopped ? server.timing.timeoutMs : server.timing.heartbeatMs);
     const fits = await turns.end(turn, ending).catch(unlessDown).catch((error) => (this.#fail(error), true));
     if (fits === false && history === "proglog") this.#fail(new Error("the answer is too large for the chat's history; raise `proglog serve --record-bytes-max`"));
-    if (fits !== undefined && typeof history === "function") await turns.awaitPrevious(turn).catch(unlessDown);
+    if (fits !== undefined && (history ? history !== "proglog" : onEnd)) await turns.awaitPrevious(turn).catch(unlessDown);
 
     const [isDeleted, { removal }] = [!turns.recorded.turns.has(turn), turns];
     const needsMark = !isDeleted && (await this.#store(onEnd, ended)) && (history ? history !== "proglog" : onEnd);
