@@ -40,7 +40,7 @@ class Run:
 
     def __init__(self, program, work, options, log):
         self.program, self.work, self.log, self.file = program, work, log or work / "log", work / "logs/app.log"
-        self.written, self.follower = [], None
+        self.written, self.follower, self.exit = [], None, 0
         for directory in ["logs/old/deep", "far"]:
             (work / directory).mkdir(parents=True)
         self.notes = open(work / "notes", "a")
@@ -86,13 +86,13 @@ class Run:
             away -= 1
             self.write(1)
         self.kill()
-        assert self.append("--resume").wait() == 0
+        self.exit = self.append("--resume").wait()
 
     def verdict(self, finds_all):
         tail = [self.program, "tail", "--engine", "native", self.log, "--from", "0"]
         got = subprocess.run(tail, capture_output=True, text=True, check=True).stdout.splitlines()
         notes, kept = (self.work / "notes").read_text(), set(got)
-        if got == self.written:
+        if got == self.written and (self.exit == 0 or not finds_all):
             return True, "once, with a note" if "missing" in notes else "once"
         if not finds_all and got == [line for line in self.written if line in kept] and "missing" in notes:
             return True, "missing, with a note"

@@ -83,6 +83,7 @@ impl Coding {
                     source: BufReader::new(source),
                     is_big_endian: self == Self::Utf16Be,
                     text: Cursor::default(),
+                    is_invalid: false,
                 })
             }
         })
@@ -116,6 +117,17 @@ pub fn recognize<R: Read>(mut source: R) -> io::Result<(Option<Coding>, Whole<R>
     let found = SIGNATURES.into_iter().find(|(bytes, _)| is_match(bytes));
     let coding = found.map(|(_, coding)| coding);
     Ok((coding, Cursor::new(beginning).chain(source)))
+}
+
+/// Returns whether `bytes` may be text in an ASCII-based encoding: it has no control character that text does not use.
+pub fn is_text(bytes: &[u8]) -> bool {
+    // Allow backspace to CR, and the end-of-file mark of DOS to the ASCII separators, which include ESC.
+    !bytes.iter().any(|byte| matches!(byte, 0..=7 | 0x0e..=0x19))
+}
+
+/// Returns whether `content`, a file without a newline, is text with several lines that end with CR alone.
+pub fn has_cr_line_ends(content: &[u8]) -> bool {
+    content.split_last().is_some_and(|it| it.1.contains(&b'\r')) && is_text(content)
 }
 
 /// Decompresses all frames of a zstd file, one after the other.
@@ -172,20 +184,23 @@ impl<R: Read> Read for Zstd<R> {
     }
 }
 
-/// Converts UTF-16 to UTF-8. Invalid sequences become U+FFFD.
+/// Converts UTF-16 to UTF-8. Fails at an invalid sequence, after the text before it.
 struct Utf16<R> {
     source: BufReader<R>,
     is_big_endian: bool,
     text: Cursor<Vec<u8>>,
+    /// Whether an invalid sequence follows `text`.
+    is_invalid: bool,
 }
 
 impl<R: Read> Utf16<R> {
     /// Converts the buffered bytes. Returns an empty string at the end of the input.
     fn next_text(&mut self) -> io::Result<String> {
+        let is_big_endian = self.is_big_endian;
         let unit = |bytes: &[u8]| match *bytes {
-            [a, b] if self.is_big_endian => u16::from_be_bytes([a, b]),
+            [a, b] if is_big_endian => u16::from_be_bytes([a, b]),
             [a, b] => u16::from_le_bytes([a, b]),
-            // Map a trailing odd byte to an unpaired surrogate, which decodes as U+FFFD.
+            // Map a trailing odd byte to an unpaired surrogate, which is invalid too.
             _ => 0xd800,
         };
         let is_high_surrogate = |bytes: &[u8]| (0xd800..0xdc00).contains(&unit(bytes));
@@ -197,15 +212,23 @@ impl<R: Read> Utf16<R> {
         if bytes.chunks(2).last().is_some_and(is_high_surrogate) {
             (&mut self.source).take(2).read_to_end(&mut bytes)?;
         }
-        let units: Vec<u16> = bytes.chunks(2).map(unit).collect();
-        Ok(String::from_utf16_lossy(&units))
+        let characters = char::decode_utf16(bytes.chunks(2).map(unit));
+        let valid = characters.map_while(|it| it.inspect_err(|_| self.is_invalid = true).ok());
+        Ok(valid.collect())
     }
 }
 
 impl<R: Read> Read for Utf16<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.text.fill_buf()?.is_empty() && !buffer.is_empty() {
-            self.text = Cursor::new(self.next_text()?.into_bytes());
+            if !self.is_invalid {
+                self.text = Cursor::new(self.next_text()?.into_bytes());
+            }
+            if self.is_invalid && self.text.fill_buf()?.is_empty() {
+                return Err(io::Error::other(
+                    "the UTF-16 text has half a character, so it is damaged or cut short",
+                ));
+            }
         }
         self.text.read(buffer)
     }
@@ -309,12 +332,19 @@ mod tests {
         let big: Vec<u8> = big.into_iter().flat_map(u16::to_be_bytes).collect();
         assert_eq!(decoded(&big), (Some(Coding::Utf16Be), text.into()));
         assert_eq!(decoded(b"\xff\xfe"), (Some(Coding::Utf16Le), Vec::new()));
-        // Truncated input: half a surrogate pair, then half a code unit.
-        let cut = "a\u{fffd}\u{fffd}";
-        assert_eq!(
-            decoded(b"\xff\xfea\0\x3e\xd8b"),
-            (Some(Coding::Utf16Le), cut.into())
-        );
+    }
+
+    #[test]
+    fn invalid_utf_16_is_an_error_after_the_valid_text() {
+        for rest in [&b"b"[..], b"\x3e\xd8", b"\x3e\xd8b\0", b"\0\xdcb\0"] {
+            let source = std::io::Cursor::new([b"\xff\xfea\0", rest].concat());
+            let (mut decoded, mut text) = (Coding::Utf16Le.decode(source).unwrap(), Vec::new());
+            let error = decoded.read_to_end(&mut text).unwrap_err();
+            assert!(
+                error.to_string().contains("UTF-16") && text == b"a",
+                "{rest:?}"
+            );
+        }
     }
 
     fn hex(text: &str) -> Vec<u8> {

@@ -67,7 +67,13 @@ impl Family {
         let mut add = |path: PathBuf, rotation| {
             let found = Part::readable_at(&path);
             let is_other = context.followed.contains(&path) && former != Some(&path);
-            let found = found.filter(|it| mark.is_of(it) || !is_other);
+            let is_other_compressed = |it: &Part| {
+                let plain =
+                    Some(it.plain_path()).filter(|it| *it != path && !homes.contains(&&**it));
+                let other = plain.and_then(|it| context.marks.get(&it));
+                other.is_some_and(|other| it.head(WINDOW_BYTES).is_ok_and(|it| other.has_head(&it)))
+            };
+            let found = found.filter(|it| mark.is_of(it) || !is_other && !is_other_compressed(it));
             parts.extend(found.map(|part| Part { rotation, ..part }));
         };
         let is_current_marked = current.as_ref().is_some_and(|it| mark.is_of(it));

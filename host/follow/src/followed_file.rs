@@ -1,29 +1,42 @@
 //! The position of one followed path. Only an acknowledged batch moves the position, so any step can be repeated.
 
+mod previous;
 mod rotation;
 mod search;
 mod step;
 
-use std::{io, path::PathBuf, time::Instant};
+use std::{
+    collections::BTreeSet,
+    io,
+    path::{Path, PathBuf},
+    time::Instant,
+};
 
 use proglog::{Offset, ProducerLast};
 use proglog_server::positions::FilePosition;
 
-use self::step::Stamp;
+use self::{
+    previous::{Departure, PreviousPart},
+    step::Stamp,
+};
 use crate::{
     former::FormerTargets,
-    lines::Lines,
-    mark::{Mark, POSITION_BITS, split_sequence},
-    notes,
+    lines::{Format, Lines},
+    mark::{Mark, POSITION_BITS, WINDOW_BYTES, split_sequence},
+    notes::{self, Note},
     part::{OpenPart, Part, now_ns},
     paths::{directory_of, path_text, real_path, target_of},
 };
+
+/// A file that was seen unchanged for this long is taken to be complete when it is deleted.
+const IDLE_NS: u64 = 3600 * 1_000_000_000;
 
 #[derive(Default)]
 pub(crate) struct FollowedFile {
     /// An absolute path, with links unresolved.
     pub(crate) path: PathBuf,
     pub(crate) id: String,
+    pub(crate) extent: Extent,
     /// The resolved path at the last read, if it differs from `path`.
     target: Option<PathBuf>,
     pub(crate) former: FormerTargets,
@@ -49,8 +62,13 @@ pub(crate) struct FollowedFile {
     /// The rotated parts read since the last read of the current file. They are never read again, whatever their times
     /// suggest.
     passed: Vec<Part>,
-    /// The part before the marked one, with the size up to which it was read.
-    previous: Option<Part>,
+    previous: Option<Box<PreviousPart>>,
+    /// The part before the previous one, with the size up to which it was read.
+    abandoned: Option<Part>,
+    /// A time until which the marked part is known to have had no further line.
+    pub(crate) seen_ns: u64,
+    /// Notes that must be printed even if no batch follows.
+    pub(crate) notes: Vec<Note>,
     /// The last part that had left the followed path, and was found not to have been truncated before that.
     checked: Option<Part>,
     /// Whether `target` and `directory` come from the log and may be outdated.
@@ -60,7 +78,7 @@ pub(crate) struct FollowedFile {
     /// The [undated copies](super::family::Family::undated_copies) that the next batch must report.
     undated: Vec<PathBuf>,
     /// Notes about a rotation to a file that is still empty. `--resume` prints them, since no batch will carry them.
-    pub(crate) pending_notes: Vec<String>,
+    pub(crate) pending_notes: Vec<Note>,
     lost_since: Option<Instant>,
     /// A snapshot of the files' metadata, taken when all their lines had been read.
     ended: Option<Stamp>,
@@ -69,6 +87,18 @@ pub(crate) struct FollowedFile {
     /// Size limits, lowered when the log refuses a batch as too large.
     batch_bytes_max: usize,
     line_bytes_max: usize,
+}
+
+/// Which files a position covers.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) enum Extent {
+    /// Each file that has the path, one after the other.
+    #[default]
+    Path,
+    /// One file and its compressed copy. The path is named like a part of another file, whose rotation may reuse it.
+    File,
+    /// Only the open part, which lost its name during an outage. Another position covers the path.
+    OpenPart,
 }
 
 /// The outcome of a step.
@@ -95,12 +125,14 @@ pub(crate) struct Batch {
     pub(crate) part: Option<OpenPart>,
     /// The new part's metadata, which is kept even if `part` is closed.
     first_of: Option<Part>,
-    /// The part before the new part, if it could still grow.
-    previous: Option<Part>,
+    /// Where the part before the new part was left, if it could still grow.
+    departure: Option<Departure>,
+    /// Whether the lines come from the [previous part](PreviousPart).
+    pub(crate) is_late: bool,
     is_of_current: bool,
     /// Whether a link was switched, and the lines come from a part of its new target.
     is_of_new_target: bool,
-    pub(crate) notes: Vec<String>,
+    pub(crate) notes: Vec<Note>,
 }
 
 /// An error in a step, either from reading the file or from accessing the log.
@@ -140,7 +172,7 @@ impl FollowedFile {
             self.target = Some(PathBuf::from(&stored.target)).filter(|_| !stored.target.is_empty());
         }
         self.former = FormerTargets(stored.former.clone());
-        self.is_in_doubt = stored.is_in_doubt;
+        (self.is_in_doubt, self.is_drained) = (stored.is_in_doubt, stored.is_gone);
         self.is_changed = *stored != self.position(stored.origin.clone(), stored.is_open);
         self
     }
@@ -161,7 +193,6 @@ impl FollowedFile {
         self.part.take_if(|it| !self.mark.is_of(&it.part));
         (self.ended, self.is_restored, self.is_unread) = (None, true, true);
         self.passed.clear();
-        self.previous = None;
     }
 
     pub(crate) fn position(&self, origin: Option<String>, is_open: bool) -> FilePosition {
@@ -175,18 +206,53 @@ impl FollowedFile {
                 String::new()
             },
             origin,
-            path: path_text(&self.path),
+            path: match self.extent {
+                Extent::OpenPart => String::new(),
+                _ => path_text(&self.path),
+            },
             target: self.target.as_deref().map(path_text).unwrap_or_default(),
             directory: self.directory,
             is_open,
+            is_gone: self.is_drained,
             is_in_doubt: self.is_in_doubt,
             former: self.former.0.clone(),
             ..FilePosition::default()
         }
     }
 
+    /// Returns the positions of all [producers](Self::producers).
+    pub(crate) fn positions(&self, origin: &str, is_open: bool) -> Vec<FilePosition> {
+        let origin = || Some(origin.to_owned());
+        let previous = self
+            .previous
+            .as_ref()
+            .map(|it| it.position(origin(), is_open));
+        Vec::from_iter(
+            [self.position(origin(), is_open)]
+                .into_iter()
+                .chain(previous),
+        )
+    }
+
     pub(crate) fn sequence(&self) -> u64 {
         self.part_number << POSITION_BITS | self.mark.position
+    }
+
+    /// Returns a file that consists of `open`, and leaves its path to other files.
+    pub(crate) fn of_open_part(path: PathBuf, id: String, open: OpenPart) -> Self {
+        let start = Mark::at_start(Some(&open.part), now_ns());
+        Self {
+            extent: Extent::OpenPart,
+            part: Some(open),
+            target: None,
+            directory: 0,
+            ..Self::new(path, id, start)
+        }
+    }
+
+    /// Returns whether this is the position of `path`.
+    pub(crate) fn has_path(&self, path: &Path) -> bool {
+        self.path == path && self.extent != Extent::OpenPart
     }
 
     /// Follows the marked file at `path` after it was moved there.
@@ -220,16 +286,35 @@ impl FollowedFile {
             && Part::readable_at(&self.path).is_none_or(|it| it.bytes == 0)
     }
 
-    /// Returns a one-time note if the previous part has grown. Its new lines are skipped, because positions only
-    /// advance.
-    pub(crate) fn late_lines_note(&mut self) -> Option<String> {
-        let read = self.previous.take()?;
-        let now = Part::readable_at(&read.path).filter(|it| it.is_same_file(&read))?;
-        if now.bytes > read.bytes {
-            return Some(notes::late(&read.path, read.bytes));
-        }
-        self.previous = Some(read);
-        None
+    /// Returns whether the marked part had long been unchanged when it was last seen.
+    pub(crate) fn was_idle(&self) -> bool {
+        self.seen_ns.saturating_sub(self.mark.modified_ns) >= IDLE_NS
+    }
+
+    /// Returns a note for each part that ends with an unfinished line, and has not been written since `since_ns`.
+    pub(crate) fn unfinished_notes(&self, format: Format, since_ns: u64) -> BTreeSet<Note> {
+        let is_unfinished = |part: &Part| {
+            let read = if self.mark.is_of(part) {
+                self.mark.position
+            } else {
+                0
+            };
+            if part.is_compressed() || part.bytes <= read || part.modified_ns > since_ns {
+                return None;
+            }
+            let from = read.max(part.bytes.saturating_sub(WINDOW_BYTES));
+            let tail = part.open().ok()?.read(from, WINDOW_BYTES).ok()?;
+            let line = tail.rsplit(|&it| it == format.delimiter).next()?;
+            let is_text = |it: &u8| *it != 0 && !(format.is_json && it.is_ascii_whitespace());
+            line.iter()
+                .any(is_text)
+                .then(|| notes::unfinished(&part.path))
+        };
+        let watched = self
+            .watched
+            .iter()
+            .filter(|it| it.path == self.path || self.mark.is_of(it));
+        watched.filter_map(is_unfinished).collect()
     }
 
     /// Moves the position past a batch that was acknowledged.
@@ -240,7 +325,9 @@ impl FollowedFile {
             false => self.passed.extend(batch.first_of),
         }
         if is_new_part {
-            self.previous = batch.previous;
+            if let Some(previous) = self.previous.as_mut().filter(|_| batch.departure.is_some()) {
+                previous.open = self.part.take();
+            }
             self.part = batch
                 .part
                 .or(self.part.take().filter(|it| batch.mark.is_of(&it.part)));

@@ -18,9 +18,9 @@ use self::outage::HeldFile;
 use crate::{
     context::Context,
     destination::{Destination, Outcome, is_of_file},
-    followed_file::{Batch, FollowedFile, Step, Trouble},
+    followed_file::{Batch, Extent, FollowedFile, Step, Trouble},
     mark::Mark,
-    notes,
+    notes::{self, Note},
     part::{Identity, Part, now_ns},
     pattern::Argument,
     settings::Settings,
@@ -51,6 +51,8 @@ pub(crate) struct Follower<'a> {
     /// The time when the command started, and the files as they were then.
     start_ns: u64,
     at_start: HashMap<PathBuf, Part>,
+    /// The time of the latest line that an earlier run has read, or `start_ns` if there was none.
+    last_run_ns: u64,
     /// The files that were seen while the log could not be reached, by their creation times.
     held: BTreeMap<(u64, Identity), HeldFile>,
     pub(crate) context: Context,
@@ -68,13 +70,15 @@ pub(crate) struct Follower<'a> {
     handed_over: HashMap<PathBuf, Mark>,
     /// Whether a file was found missing since the last discovery.
     pub(crate) has_missing: bool,
+    /// Whether a matching file may yet turn out to have lines of its own. No event tells when it is written.
+    pub(crate) has_undecided: bool,
     /// Whether every file in the last round had more lines to read.
     has_backlog: bool,
     /// The problems with arguments that have already been reported.
-    reported: HashSet<String>,
+    reported: HashSet<Note>,
     /// Notes that the caller must print before the next append.
-    pub(crate) notes: Vec<String>,
-    /// With `--resume`, the first failure of a file.
+    pub(crate) notes: Vec<Note>,
+    /// The first failure of a file. With `--follow`, only one that lasts until the end counts.
     pub(crate) failure: Option<Error>,
 }
 
@@ -85,7 +89,8 @@ struct Turn {
     /// Whether the file only matches a pattern, and is not listed explicitly.
     is_matched: bool,
     due: Option<Instant>,
-    is_suspended: bool,
+    /// Why the file could not be appended in its last turn.
+    suspended: Option<Error>,
     /// `Some(has_part)` if the file's last step returned [`Step::Missing`].
     missing: Option<bool>,
     has_descriptor: bool,
@@ -97,7 +102,7 @@ struct Turn {
     has_caught_up: bool,
     conflicts: u32,
     /// The notes of the last turn, which a retry must not repeat.
-    noted: Vec<String>,
+    noted: Vec<Note>,
 }
 
 /// The batches of one round, each with the index of its file.
@@ -111,11 +116,14 @@ impl<'a> Follower<'a> {
             arguments: arguments.collect::<Result<_>>()?,
             start_ns: now_ns(),
             at_start: HashMap::new(),
+            last_run_ns: 0,
             held: BTreeMap::new(),
             context: Context {
                 format: settings.format()?,
                 quiet: Duration::from_secs(1),
                 followed: HashSet::new(),
+                marks: HashMap::new(),
+                takes_unfinished_line: settings.takes_unfinished_line && !settings.is_following,
                 listings: Default::default(),
                 incomplete_ns: None,
             },
@@ -127,6 +135,7 @@ impl<'a> Follower<'a> {
             retired: Vec::new(),
             handed_over: HashMap::new(),
             has_missing: false,
+            has_undecided: false,
             has_backlog: false,
             reported: HashSet::new(),
             notes: Vec::new(),
@@ -141,7 +150,7 @@ impl<'a> Follower<'a> {
     pub(crate) fn load(&mut self, to: &Destination) -> Result<()> {
         let mut files = self.retired.clone();
         for turn in &self.files {
-            files.push(turn.position(&self.stored, turn.is_open));
+            files.extend(turn.file.positions(&self.stored.origin, turn.is_open));
         }
         let mut origins: Vec<_> = self.stored.origins().cloned().collect();
         // Also load the default origins, because a run without `--origin` may have appended the same files.
@@ -163,14 +172,22 @@ impl<'a> Follower<'a> {
         self.without_origin = others.into_iter().map(|it| (it.path.clone(), it)).collect();
         let mut by_id: HashMap<_, _> = files.into_iter().map(|it| (it.id.clone(), it)).collect();
         for turn in &mut self.files {
-            let stored = by_id.remove(&turn.file.id).unwrap_or_default();
-            // A running follower knows its exact position, so ignore `is_in_doubt` unless an append went unanswered.
-            turn.file.is_in_doubt |= stored.is_in_doubt && turn.is_unanswered;
-            if stored.sequence != turn.file.sequence() {
-                turn.file.restore(&stored);
+            let main = by_id
+                .get(&turn.file.id)
+                .map_or((0, false), |it| (it.sequence, it.is_open));
+            if main.0 != turn.file.sequence() && !turn.is_unanswered {
+                turn.file.cancel_departure();
             }
-            turn.file.is_changed |= stored.is_in_doubt != turn.file.is_in_doubt;
-            (turn.is_open, turn.is_unanswered) = (stored.is_open, false);
+            turn.file.for_each_producer(|file| {
+                let stored = by_id.remove(&file.id).unwrap_or_default();
+                // A running follower knows its exact position, so ignore `is_in_doubt` unless an append went unanswered.
+                file.is_in_doubt |= stored.is_in_doubt && turn.is_unanswered;
+                if stored.sequence != file.sequence() {
+                    file.restore(&stored);
+                }
+                file.is_changed |= stored.is_in_doubt != file.is_in_doubt;
+            });
+            (turn.is_open, turn.is_unanswered) = (main.1, false);
             turn.wake(Instant::now());
         }
         by_id.into_values().for_each(|it| self.stored.insert(it));
@@ -179,7 +196,7 @@ impl<'a> Follower<'a> {
     }
 
     pub(crate) fn has_unstored_positions(&self) -> bool {
-        !self.retired.is_empty() || self.files.iter().any(|it| it.file.is_changed)
+        !self.retired.is_empty() || self.files.iter().any(Turn::is_changed)
     }
 
     /// Stores the positions that have changed. If `is_open` is `Some`, also sets that flag on all positions.
@@ -187,8 +204,8 @@ impl<'a> Follower<'a> {
         let wanted = |it: &Turn| is_open.unwrap_or(it.is_open) || it.is_unanswered;
         let mut files = self.retired.clone();
         for turn in &self.files {
-            if turn.file.is_changed || turn.is_open != wanted(turn) {
-                files.push(turn.position(&self.stored, wanted(turn)));
+            if turn.is_changed() || turn.is_open != wanted(turn) {
+                files.extend(turn.file.positions(&self.stored.origin, wanted(turn)));
             }
         }
         if files.is_empty() {
@@ -203,11 +220,16 @@ impl<'a> Follower<'a> {
         let ahead: HashMap<_, _> = ahead.iter().map(|it| (&it.id, it)).collect();
         self.retired.clear();
         for turn in &mut self.files {
-            (turn.is_open, turn.file.is_changed) = (wanted(turn), false);
-            turn.file.must_store = false;
-            if let Some(stored) = ahead.get(&turn.file.id) {
-                turn.file.restore(stored);
+            (turn.is_open, turn.file.must_store) = (wanted(turn), false);
+            turn.file.for_each_producer(|file| file.is_changed = false);
+            if ahead.contains_key(&turn.file.id) {
+                turn.file.cancel_departure();
             }
+            turn.file.for_each_producer(|file| {
+                if let Some(stored) = ahead.get(&file.id) {
+                    file.restore(stored);
+                }
+            });
         }
         Ok(())
     }
@@ -259,16 +281,19 @@ impl<'a> Follower<'a> {
                 (turn.has_descriptor, self.descriptors_left) = (true, self.descriptors_left - 1);
             }
             let was_missing = turn.missing.take().is_some();
-            turn.is_suspended = false;
-            self.notes.extend(turn.file.late_lines_note());
+            turn.suspended = None;
             let mut batch = None;
             let step = turn.file.step(&*to.log, &mut self.context);
+            self.notes.append(&mut turn.file.notes);
             // A rotated part may never become quiet, so `--resume` leaves the rest to its next run.
             let leaves_rest = !self.settings.is_following
                 && turn.file.is_only_rotated_part_written(self.start_ns);
             let due = match step {
                 Ok(Step::Batch(read))
-                    if leaves_rest && turn.has_caught_up && read.part.is_none() =>
+                    if leaves_rest
+                        && turn.has_caught_up
+                        && read.part.is_none()
+                        && !read.is_late =>
                 {
                     None
                 }
@@ -302,7 +327,8 @@ impl<'a> Follower<'a> {
             let pending = turn.file.pending_notes.drain(..);
             self.notes
                 .extend(pending.filter(|_| due.is_none() && !self.settings.is_following));
-            if !turn.has_descriptor {
+            if !turn.has_descriptor && turn.file.extent != Extent::OpenPart {
+                turn.file.close_previous();
                 // Keep a decompressed part open, because decompressing it for each batch would be too slow.
                 let is_kept = batch.as_ref().is_some_and(|it| !it.is_last());
                 turn.file.part.take_if(|it| !is_kept || !it.is_decompressed);
@@ -335,20 +361,25 @@ impl<'a> Follower<'a> {
         if round.is_empty() {
             return Ok(());
         }
-        let before: Vec<_> = self.files.iter().map(|it| it.file.sequence()).collect();
+        let before: Vec<_> = self.files.iter().map(Turn::sequences).collect();
         // Check only a remote log for a cut: no other program can change a local log while it is locked.
         if self.settings.is_remote && !self.has_backlog && self.is_cut(to)? {
             self.load(to)?;
+        }
+        round.retain(|it| self.files[it.0].sequences() == before[it.0]);
+        for (at, batch) in &*round {
+            self.files[*at].file.prepare_departure(batch);
         }
         let must_store = |turn: &Turn| !turn.is_open || turn.file.must_store;
         if round.iter().any(|it| must_store(&self.files[it.0])) {
             self.store(to, Some(true))?;
         }
-        round.retain(|it| self.files[it.0].file.sequence() == before[it.0]);
+        round.retain(|it| self.files[it.0].sequences() == before[it.0]);
         for (at, batch) in std::mem::take(round) {
             let Turn {
                 file, conflicts, ..
             } = &mut self.files[at];
+            let file = file.producer_of_mut(&batch);
             // After a conflict, ask the log for the producer's last sequence: `load` misses it if its record was
             // removed.
             let last = (*conflicts > 0).then(|| to.log.producer_last(file.id.as_bytes()));
@@ -360,13 +391,13 @@ impl<'a> Follower<'a> {
             };
             round.extend(batch.map(|it| (at, it)));
         }
-        self.has_backlog = round.iter().all(|it| !it.1.is_last());
+        self.has_backlog = round.iter().all(|it| !it.1.is_last() && !it.1.is_late);
         Ok(())
     }
 
     /// Returns whether the last record of the followed files may have been cut from the log.
     fn is_cut(&self, to: &Destination) -> Result<bool> {
-        let files = self.files.iter().map(|it| &it.file);
+        let files = self.files.iter().flat_map(|it| it.file.producers());
         let Some((last, sequence)) = files
             .filter_map(|it| Some((it.offset?, it.sequence())))
             .max()
@@ -385,7 +416,7 @@ impl<'a> Follower<'a> {
     pub(crate) fn send(&self, to: &Destination, round: &Round) -> Vec<Outcome> {
         let batches = round
             .iter()
-            .map(|(at, batch)| (&self.files[*at].file, &**batch));
+            .map(|(at, batch)| (self.files[*at].file.producer_of(batch), &**batch));
         to.append_all(self.settings, batches.collect())
     }
 
@@ -404,7 +435,11 @@ impl<'a> Follower<'a> {
                 None => {}
                 Some(Ok(offsets)) => {
                     let last = Offset(offsets.end.0.saturating_sub(1));
-                    if turn.file.offset >= Some(offsets.start) {
+                    if turn
+                        .file
+                        .producers()
+                        .any(|it| it.offset >= Some(offsets.start))
+                    {
                         self.notes.push(notes::cut(&turn.file.path));
                         is_behind = true;
                     }
@@ -412,12 +447,14 @@ impl<'a> Follower<'a> {
                     if batch.is_last() {
                         turn.due = self.settings.is_following.then(|| Instant::now() + GATHER);
                     }
-                    turn.has_caught_up = batch.lines.are_last;
-                    turn.file.commit(*batch, last);
+                    if !batch.is_late {
+                        turn.has_caught_up = batch.lines.are_last;
+                    }
+                    turn.file.producer_of_mut(&batch).commit(*batch, last);
                     (turn.conflicts, turn.noted) = (0, Vec::new());
                 }
                 Some(Err(error)) if error.kind() == ErrorKind::TooLarge => {
-                    let is_smaller = turn.file.shrink(&batch);
+                    let is_smaller = turn.file.producer_of_mut(&batch).shrink(&batch);
                     if !is_smaller {
                         let file = turn.file.path.display();
                         let message = format!("the log takes no record of {file}: {error}");
@@ -443,17 +480,34 @@ impl<'a> Follower<'a> {
         }
     }
 
+    /// Reports the lines that a run leaves behind when it ends normally.
+    pub(crate) fn finish(&mut self, to: &Destination, is_stopped: bool) -> Result<()> {
+        for turn in &mut self.files {
+            turn.file.close_if_drained(&*to.log, &mut self.context)?;
+            if let Some(failure) = &turn.suspended {
+                self.failure.get_or_insert_with(|| failure.clone());
+            } else if !is_stopped {
+                self.notes.extend(
+                    turn.file
+                        .unfinished_notes(self.context.format, self.start_ns),
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// Suspends a file after a failure. Returns when to retry it.
     fn suspend(&mut self, at: usize, failure: Error) -> Option<Instant> {
         let turn = &mut self.files[at];
-        turn.is_suspended = true;
+        turn.suspended = Some(failure.clone());
         if !self.settings.is_following {
             self.fail(failure);
             return None;
         }
-        if turn.noted != [failure.to_string()] {
-            turn.noted = vec![failure.to_string()];
-            self.notes.push(failure.to_string());
+        let note = Note::warning(failure.to_string());
+        if !turn.noted.contains(&note) {
+            turn.noted = vec![note.clone()];
+            self.notes.push(note);
         }
         Some(Instant::now() + RETRY_AFTER)
     }
@@ -461,24 +515,30 @@ impl<'a> Follower<'a> {
     /// Saves the first failure as the result of `--resume`. Reports later failures as notes.
     fn fail(&mut self, failure: Error) {
         match self.failure {
-            Some(_) => self.notes.push(failure.to_string()),
+            Some(_) => self.notes.push(Note::warning(failure.to_string())),
             None => self.failure = Some(failure),
         }
     }
 }
 
 impl Turn {
-    fn position(&self, stored: &StoredPositions, is_open: bool) -> FilePosition {
-        self.file.position(Some(stored.origin.clone()), is_open)
+    fn is_changed(&self) -> bool {
+        self.file.producers().any(|it| it.is_changed)
+    }
+
+    /// Returns the sequences of the file and of its late lines.
+    fn sequences(&self) -> [u64; 2] {
+        let mut sequences = self.file.producers().map(FollowedFile::sequence);
+        [(); 2].map(|()| sequences.next().unwrap_or(0))
     }
 
     fn wake(&mut self, now: Instant) {
-        if !self.is_suspended {
+        if self.suspended.is_none() {
             self.due = Some(now);
         }
     }
 
     fn has_extra_descriptor(&self) -> bool {
-        !self.has_descriptor && self.file.part.is_some()
+        !self.has_descriptor && self.file.part.is_some() && self.file.extent != Extent::OpenPart
     }
 }

@@ -38,6 +38,12 @@ impl FormerTargets {
         true
     }
 
+    /// Moves a known target's position forward to `mark`, a mark of the same part. Returns whether it has moved.
+    pub(crate) fn advance(&mut self, target: &Path, mark: Mark) -> bool {
+        let is_behind = self.mark_of(target).is_some_and(|it| it.age() < mark.age());
+        is_behind && self.insert(target, mark)
+    }
+
     /// Returns whether the target was known.
     pub(crate) fn remove(&mut self, target: &Path) -> bool {
         let (target, before) = (path_text(target), self.0.len());

@@ -5,7 +5,9 @@
 //!
 //! Every line of a file is appended once and in order, even if the follower or the log's server is killed, and
 //! regardless of how the file is rotated meanwhile. If the remaining files make that impossible, a *note* (a warning)
-//! names the file and says that lines may be missing or repeated. `docs/cli/files.md` lists the few undetectable losses.
+//! names the file and says that lines may be missing or repeated. If there is a sign of a loss, the command continues,
+//! but fails when it ends. Only *late lines*, which are written to a part after its successor was begun, arrive out of
+//! order. `docs/cli/files.md` lists the few undetectable losses.
 //! Two more are too rare for the manual: the intermediate target of a link that is switched twice while the command is stopped, if the
 //! first target was followed through another link; and the rest of a `copytruncate` copy, if the file is refilled with the same lines and
 //! then renamed or deleted before the next read.
@@ -42,7 +44,7 @@
 //! |---|---|
 //! | the loop | `session`, `settings`, `context`; `watcher` sleeps until a file changes |
 //! | all files | `follower` takes turns and shares a sync; `pattern` finds the files; `stored` gives them their positions |
-//! | one file | `followed_file` takes the steps above; `former` remembers a link's earlier targets; `notes` |
+//! | one file | `followed_file` takes the steps above, and its `previous` reads late lines; `former` remembers a link's earlier targets; `notes` |
 //! | its parts | `family` (steps 3 to 5), `name`, `order`, `mark`; `last_lines` finds a position that has no mark |
 //! | bytes | `lines`, `part`, `listing`, `paths`, `coded`; `destination` is the log |
 //!
@@ -76,7 +78,7 @@ mod stored;
 mod system;
 mod watcher;
 
-pub use coded::{Coding, recognize};
+pub use coded::{Coding, has_cr_line_ends, is_text, recognize};
 pub use destination::Destination;
 pub use part::{Identity, identity};
 pub use paths::is_of_log;

@@ -5,7 +5,7 @@ use std::{fmt::Write, io, ops::Range};
 
 use proglog_engine::wire::{check_json, without_bom};
 
-use crate::part::OpenPart;
+use crate::{coded::has_cr_line_ends, part::OpenPart};
 
 /// The header of each piece of a long line.
 pub(crate) const PIECE_HEADER: &str = "line-piece";
@@ -67,13 +67,27 @@ pub(crate) struct Line {
 /// A way in which the records differ from the lines of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
+    /// The part has no newline, and its lines end with CR alone.
+    Joined,
     Skipped(Range<u64>),
-    Split { position: u64 },
-    Quoted { position: u64, lines: u64 },
+    Split {
+        position: u64,
+    },
+    Quoted {
+        position: u64,
+        lines: u64,
+    },
 }
 
 impl Lines {
     pub(crate) fn read(part: &OpenPart, mut start: Start, format: Format) -> io::Result<Self> {
+        // If an unfinished line was appended whole, its delimiter makes no further record.
+        if start.is_in_line
+            && !format.keeps_delimiter
+            && part.read(start.position, 1)? == [format.delimiter]
+        {
+            (start.position, start.is_in_line) = (start.position + 1, false);
+        }
         loop {
             let mut this = Self::read_block(part, start, format)?;
             let end = this.records.last().map(|it| it.end);
@@ -116,6 +130,13 @@ impl Lines {
         };
         let (line_bytes, is_before_hole) = this.read_first_line(part, format, first_bytes_max)?;
         let has_delimiter = this.bytes.get(line_bytes) == Some(&format.delimiter);
+        let line = &this.bytes[..line_bytes];
+        if (this.position, format.delimiter, has_delimiter) == (0, b'\n', false)
+            && has_cr_line_ends(line)
+            && !(format.is_json && check_json(without_bom(line).trim_ascii()).is_ok())
+        {
+            this.changes.push(Change::Joined);
+        }
         let goes_on = if start.is_in_line { "middle" } else { "first" };
         let ends = Some("last").filter(|_| start.is_in_line);
         if line_bytes > first_bytes_max {
@@ -136,7 +157,7 @@ impl Lines {
         }
         let rest = &this.bytes[this.bytes()..];
         this.are_last = this.position + this.bytes.len() as u64 == part.part.bytes
-            && rest.len() <= piece_bytes
+            && rest.len() <= if start.is_final { 0 } else { piece_bytes }
             && !rest.contains(&format.delimiter);
         this.bytes.truncate(this.bytes());
         if format.keeps_delimiter && !format.is_json {

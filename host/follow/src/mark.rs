@@ -152,6 +152,11 @@ impl Mark {
         }
     }
 
+    /// Returns a key that orders the marks of one file, from earlier to later lines.
+    pub(crate) fn age(&self) -> (u64, u64) {
+        (self.modified_ns, self.position)
+    }
+
     /// Returns whether the position is so early that another part could easily begin with the same lines.
     pub(crate) fn is_short(&self) -> bool {
         self.position <= 2 * WINDOW_BYTES

@@ -87,7 +87,8 @@ impl<'a> World<'a> {
         follower.discover(to, false).unwrap();
         let mut round = follower.read(to, None).unwrap();
         let is_busy = !round.is_empty();
-        self.notes.append(&mut follower.notes);
+        self.notes
+            .extend(follower.notes.drain(..).map(|it| it.text));
         if stop != Stop::BeforeOpening {
             follower.open(to, &mut round).unwrap();
             if let Stop::Unanswered { arrives } = stop {
@@ -138,7 +139,8 @@ impl<'a> World<'a> {
     /// Ends the follower, which first stores its positions if `is_clean`.
     fn stop(&mut self, is_clean: bool) {
         if let Some((mut follower, to)) = self.follower.take() {
-            self.notes.append(&mut follower.notes);
+            self.notes
+                .extend(follower.notes.drain(..).map(|it| it.text));
             if is_clean {
                 follower.store(&to, Some(false)).unwrap();
             }
@@ -183,6 +185,7 @@ impl<'a> World<'a> {
                 ref line_bytes,
                 adds_half_line,
             } => writer.write(line_bytes, adds_half_line),
+            Step::WriteLate => writer.write_late(),
             Step::Rotate { reopens_late } => writer.rotate(reopens_late),
             Step::Replace { keeps_backup } => writer.replace(keeps_backup),
             Step::Destroy { deletes } => writer.destroy(deletes),
@@ -238,6 +241,7 @@ fn run(setups: &[Setup], is_pattern: bool, steps: impl FnOnce(&mut World<'_>)) {
     let settings = [0, 1, 2].map(|descriptors| Settings {
         files: &files,
         is_following: true,
+        takes_unfinished_line: false,
         origin: None,
         is_remote: false,
         initial_offset: Offset(0),

@@ -172,12 +172,13 @@ impl Part {
 }
 
 impl OpenPart {
-    /// Updates the size and the modification time.
+    /// Updates the size and the times.
     pub(crate) fn refresh(&mut self) -> io::Result<()> {
         if !self.is_decompressed {
             let found = self.file.metadata()?;
             (self.part.bytes, self.part.modified_ns) =
                 (found.len(), nanoseconds(found.modified()?));
+            self.part.changed_ns = changed_ns(&found);
             self.is_deleted = system::is_deleted(&found);
         }
         Ok(())

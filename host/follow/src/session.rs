@@ -41,6 +41,7 @@ pub trait Caller {
 pub struct Session<'a> {
     follower: Follower<'a>,
     watcher: Watcher,
+    has_loss: bool,
 }
 
 impl<'a> Session<'a> {
@@ -50,7 +51,14 @@ impl<'a> Session<'a> {
             |error| Error::new(ErrorKind::Io, format!("could not watch files: {error}"));
         let (watcher, waker) = Watcher::new().map_err(unwatched)?;
         let follower = Follower::new(settings)?;
-        Ok((Self { follower, watcher }, waker))
+        Ok((
+            Self {
+                follower,
+                watcher,
+                has_loss: false,
+            },
+            waker,
+        ))
     }
 
     /// Appends lines until the files end or the caller stops, then closes the log. After an error, reopen the log and
@@ -58,6 +66,7 @@ impl<'a> Session<'a> {
     pub fn run<C: Caller>(&mut self, to: Destination, caller: &mut C) -> Result<(), C::Error> {
         let loaded = self.follower.load(&to).map_err(C::Error::from);
         let done = loaded.and_then(|()| self.append_all(&to, caller));
+        let done = done.and_then(|()| Ok(self.follower.finish(&to, caller.is_stopped())?));
         self.pass_notes(caller);
         let stored = done.and_then(|()| Ok(self.follower.store(&to, Some(false))?));
         stored.and(to.log.close().map_err(C::Error::from))
@@ -83,22 +92,24 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Warns of the files whose lines are lost because the session ends after a failed run.
+    /// Warns of the files whose lines are lost because the session ends. Call this after the last run.
     pub fn abandon(&mut self, caller: &impl Caller) {
         self.follower.abandon_held();
         self.pass_notes(caller);
     }
 
-    /// Returns the error of the first file that `--resume` could not append. Later failures are reported as notes.
-    pub fn failure(&self) -> Option<&Error> {
-        self.follower.failure.as_ref()
+    /// Returns the error of the first file that could not be appended, or else an error if a note has reported a loss.
+    pub fn failure(&self) -> Option<Error> {
+        let message = "lines may be missing from the log; the warnings above name their files";
+        let loss = self.has_loss.then(|| Error::new(ErrorKind::Io, message));
+        self.follower.failure.clone().or(loss)
     }
 
     fn pass_notes(&mut self, caller: &impl Caller) {
-        self.follower
-            .notes
-            .drain(..)
-            .for_each(|it| caller.note(&it));
+        for note in self.follower.notes.drain(..) {
+            self.has_loss |= note.is_loss;
+            caller.note(&note.text);
+        }
     }
 
     fn append_all<C: Caller>(&mut self, to: &Destination, caller: &mut C) -> Result<(), C::Error> {
@@ -113,7 +124,7 @@ impl<'a> Session<'a> {
                 let is_watched =
                     is_following && self.watcher.watch_only(trail, &self.follower.watched());
                 search_earliest = Instant::now() + now.elapsed() * SEARCH_SHARE;
-                let after = if is_watched {
+                let after = if is_watched && !self.follower.has_undecided {
                     SEARCH_WATCHED
                 } else {
                     SEARCH_UNWATCHED

@@ -18,6 +18,8 @@ pub struct Settings<'a> {
     pub files: &'a [PathBuf],
     /// Whether to wait for more lines (`--follow`), or to end after the last one (`--resume`).
     pub is_following: bool,
+    /// Whether `--resume` appends a last line that has no delimiter (`--unfinished-line`).
+    pub takes_unfinished_line: bool,
     /// The value of `--origin`: the name under which this machine's positions are stored.
     pub origin: Option<&'a str>,
     /// Whether the log is on a server or on NATS.

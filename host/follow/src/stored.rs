@@ -11,10 +11,14 @@ use sha2::{Digest, Sha256};
 use crate::{
     former::FormerTargets,
     mark::{Mark, WINDOW_BYTES},
+    name::hash,
     part::Part,
     paths::{directory_of, in_real_directory, path_text, real_path, target_of},
     system::host_name,
 };
+
+/// The name in the producer ids of late lines. No file can have this name.
+const PREVIOUS: &str = "/previous";
 
 /// The stored positions that are not assigned to a followed file.
 #[derive(Default)]
@@ -25,6 +29,8 @@ pub(crate) struct StoredPositions {
     other_origin: Option<String>,
     by_id: HashMap<String, (FilePosition, Option<Mark>)>,
     ids_by_path: HashMap<String, Vec<String>>,
+    /// The positions of late lines, by [their ids](previous_id).
+    previous: HashMap<String, FilePosition>,
     /// All known producer ids, including those of followed files.
     ids: HashSet<String>,
 }
@@ -57,6 +63,10 @@ impl StoredPositions {
     }
 
     pub(crate) fn insert(&mut self, position: FilePosition) {
+        if position.id.starts_with(PREVIOUS) {
+            self.previous.insert(position.id.clone(), position);
+            return;
+        }
         for path in [&position.path, &position.target]
             .into_iter()
             .filter(|it| !it.is_empty())
@@ -73,6 +83,20 @@ impl StoredPositions {
 
     pub(crate) fn remove(&mut self, id: &str) {
         self.by_id.remove(id);
+    }
+
+    /// Removes and returns the position of the late lines of the file with this id.
+    pub(crate) fn take_previous(&mut self, id: &str) -> Option<FilePosition> {
+        self.previous.remove(&previous_id(id))
+    }
+
+    /// Returns the path and the mark of each of this machine's positions.
+    pub(crate) fn own_marks(&self) -> impl Iterator<Item = (&Path, Mark)> {
+        let own = self
+            .by_id
+            .values()
+            .filter(|it| it.0.origin.as_ref() == Some(&self.origin));
+        own.filter_map(|(position, mark)| Some((Path::new(&position.path), (*mark)?)))
     }
 
     pub(crate) fn knows(&self, path: &Path) -> bool {
@@ -125,7 +149,13 @@ impl StoredPositions {
         let mut links = links.peekable();
         let real = links.peek().map(|_| real_path(path))?;
         let marks = links.filter_map(|it| FormerTargets(it.former.clone()).mark_of(&real));
-        let mark = marks.max_by_key(|it| (it.modified_ns, it.position))?;
+        let left = marks.max_by_key(Mark::age)?;
+        // Late lines may have been appended since the link's position was stored.
+        let late = self.previous.values().filter_map(Mark::of);
+        let mark = late
+            .filter(|it| it.inode == left.inode)
+            .chain([left])
+            .max_by_key(Mark::age)?;
         Some((real, mark))
     }
 
@@ -192,6 +222,11 @@ impl StoredPositions {
         self.ids.insert(id.clone());
         id
     }
+}
+
+/// Returns the producer id for the late lines of the file with this id.
+pub(crate) fn previous_id(id: &str) -> String {
+    format!("{PREVIOUS}#{:012x}", hash(id.as_bytes()) >> 16)
 }
 
 /// Builds a producer id from the end of the file name and a hash of the machine's name and the path. A file keeps its id

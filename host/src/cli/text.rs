@@ -119,12 +119,6 @@ fn text_prefix(bytes: &[u8], chars_max: usize) -> Option<&str> {
     Some(after.map_or(text, |(at, _)| &text[..at]))
 }
 
-/// Returns whether `bytes` may be text in an ASCII-based encoding: it has no control character that text does not use.
-pub(crate) fn is_text(bytes: &[u8]) -> bool {
-    // Allow backspace to CR, and the end-of-file mark of DOS to the ASCII separators, which include ESC.
-    !bytes.iter().any(|byte| matches!(byte, 0..=7 | 0x0e..=0x19))
-}
-
 #[cfg(test)]
 mod tests {
     use super::{bytes, count, preview, time, visible};

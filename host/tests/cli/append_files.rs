@@ -81,8 +81,9 @@ fn each_line_is_appended_once_through_rotations(engine: &str) {
     let file = path("access.log");
     let resume = || printed(log.verb("append", &[&file, &"--resume"]), b"");
     fs::write(&file, "1\n2\nthree").unwrap();
-    resume();
-    assert_eq!(resume(), b"appended nothing\n");
+    let unfinished = || run(log.verb("append", &[&file, &"--resume"]), b"");
+    assert!(unfinished().status.success());
+    assert_eq!(unfinished().stdout, b"appended nothing\n");
     assert_eq!(log.all(&[]), b"1\n2\n");
     // Rotate by renaming, then write to both the old file and the new one.
     fs::rename(&file, path("access.log.1")).unwrap();
@@ -127,6 +128,7 @@ fn a_lost_part_is_reported(engine: &str) {
     assert!(resume().status.success());
     fs::write(&file, "3\n").unwrap();
     let told = resume();
+    assert_eq!(told.status.code(), Some(4));
     assert!(
         stderr(&told).contains("access.log that was read was not found"),
         "{told:?}"
@@ -404,6 +406,11 @@ fn compressed_utf_16_is_converted_and_utf_32_is_refused() {
         b"\xff\xfe\0\0a\0\0\0",
     );
     assert!(told.contains("iconv"), "{told}");
+    let (_, told) = failed(
+        log.verb("append", &[&"--decompress"]),
+        b"\xff\xfeb\0\0\xdc\n\0",
+    );
+    assert!(told.contains("UTF-16"), "{told}");
     assert_eq!(log.all(&[]), b"a\n");
 }
 

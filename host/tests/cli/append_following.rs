@@ -54,6 +54,14 @@ impl Files {
         resume(&self.log.dir, file, args)
     }
 
+    /// Like [`Files::resume`], for a run that must fail.
+    #[track_caller]
+    fn resume_with_loss(&self, file: &Path) -> String {
+        let (code, told) = failed(self.log.verb("append", &[&file, &"--resume"]), b"");
+        assert_eq!(code, 4, "{told}");
+        told
+    }
+
     fn follow(&self, files: &[&Path]) -> Running {
         let mut follow = self.log.verb("append", &[&"--follow", &"--acks"]);
         follow.args(files);
@@ -166,7 +174,11 @@ fn without_a_position_whole_lines_come_again_with_a_note() {
     assert!(files.resume().contains("are appended again"));
     // The stored position must not be applied to a different file with the same name.
     fs::write(&files.file, "fresh-1\nfresh-2\n").unwrap();
-    assert!(files.resume().contains("was not found beside"));
+    assert!(
+        files
+            .resume_with_loss(&files.file)
+            .contains("was not found beside")
+    );
     assert_eq!(files.lines(), "1 2 fresh-1 fresh-2");
 }
 
@@ -542,17 +554,22 @@ fn a_compressed_copy_that_may_not_have_been_read_is_named() {
     let (files, same) = (Files::new(), "ok\n".repeat(1000));
     add(&files.file, "first part\n");
     files.resume();
-    fs::rename(&files.file, files.path("app.log.2")).unwrap();
+    fs::rename(&files.file, files.path("app.log.1")).unwrap();
     tick();
     add(&files.file, &same);
     files.resume();
+    fs::rename(files.path("app.log.1"), files.path("app.log.2")).unwrap();
     tick();
     let file = fs::File::create(files.path("app.log.1.gz")).unwrap();
     let mut copy = flate2::write::GzEncoder::new(file, flate2::Compression::fast());
     writeln!(copy, "{same}error").unwrap();
     copy.finish().unwrap();
     fs::write(&files.file, format!("{same}later\n")).unwrap();
-    assert!(files.resume().contains("app.log.1.gz begins like"));
+    assert!(
+        files
+            .resume_with_loss(&files.file)
+            .contains("app.log.1.gz begins like")
+    );
 }
 
 #[test]
@@ -655,6 +672,8 @@ fn a_match_with_a_position_goes_on_and_others_that_are_left_out_are_named() {
     let others = ["app.2.log", "app.3.log", "app-20261227.log", "app.log~"];
     for name in others {
         add(&files.path(name), "other\n");
+        let file = fs::File::open(files.path(name)).unwrap();
+        file.set_modified(UNIX_EPOCH).unwrap();
     }
     let notes = files.resume_with(&pattern, &[]);
     assert!(others.iter().all(|it| notes.contains(it)), "{notes}");
@@ -753,7 +772,11 @@ fn a_missing_part_a_torn_line_and_a_new_origin_get_notes() {
         tick();
         add(&files.path(name), &format!("{name}\n"));
     }
-    assert!(files.resume().contains("no part was found between"));
+    assert!(
+        files
+            .resume_with_loss(&files.file)
+            .contains("no part was found between")
+    );
     let notes = files.resume_with(&files.file, &["--origin", "web"]);
     assert!(notes.contains("without --origin"), "{notes}");
 }
@@ -848,9 +871,13 @@ fn a_part_of_any_name_comes_or_gets_a_note() {
                 thread::sleep(Duration::from_millis(1100));
                 fs::rename(&files.file, files.path(names[1])).unwrap();
                 add(&files.file, last);
-                let notes = files.resume();
+                let output = run(files.log.verb("append", &[&files.file, &"--resume"]), b"");
+                let notes = stderr(&output);
+                // Nothing is left of these parts but a pause between two files.
+                let is_traceless = matches!(names[1], "../app.log-20261231" | "../saved");
                 assert!(
-                    files.lines().starts_with("a b") || notes.contains("missing"),
+                    files.lines().starts_with("a b")
+                        || notes.contains("missing") && (is_traceless || !output.status.success()),
                     "{names:?} {last:?}: {notes}"
                 );
             });
@@ -903,31 +930,153 @@ fn an_empty_file_that_vanishes_and_a_compressed_match_get_notes() {
     add(&files.file, "a\n");
     fs::rename(&files.file, files.path("../far")).unwrap();
     add(&files.file, "b\n");
-    assert!(files.resume().contains("missing"));
+    assert!(files.resume_with_loss(&files.file).contains("missing"));
+    tick();
     fs::write(files.path("other.log.gz"), gzip(b"c\n")).unwrap();
     assert!(
         files
-            .resume_with(&files.path("*"), &[])
+            .resume_with_loss(&files.path("*"))
             .contains("other.log.gz was not appended")
     );
 }
 
 #[test]
-fn late_lines_of_a_rotated_file_get_one_note() {
+fn a_follower_appends_late_lines_until_the_next_rotation_and_then_fails() {
     let files = Files::new();
+    let [first, second] = ["app.log.1", "app.log.2"].map(|it| files.path(it));
     add(&files.file, "a\n");
     let mut follower = files.follow(&[&files.file]);
     wait_for(&mut follower, 0);
-    fs::rename(&files.file, files.path("app.log.1")).unwrap();
-    for offset in 1..=4 {
-        add(&files.file, "b\n");
+    fs::rename(&files.file, &first).unwrap();
+    for (offset, file, text) in [
+        (1, &files.file, "b\n"),
+        (2, &first, "late\n"),
+        (3, &first, "later\nhalf"),
+    ] {
+        add(file, text);
         wait_for(&mut follower, offset);
-        add(&files.path("app.log.1"), "late\n");
     }
+    fs::rename(&first, &second).unwrap();
+    fs::rename(&files.file, &first).unwrap();
+    add(&files.file, "c\n");
+    wait_for(&mut follower, 5);
+    add(&second, "too late\n");
+    add(&files.file, "d\n");
+    wait_for(&mut follower, 6);
     follower.signal(Signal::TERM);
-    let notes = follower.end().2;
-    assert_eq!(notes.matches("has grown").count(), 1, "{notes}");
-    assert!(notes.contains("after byte 2 are missing"), "{notes}");
+    let (code, _, notes) = follower.end();
+    assert!(
+        code == Some(4) && notes.contains("after byte 17 are missing"),
+        "{notes}"
+    );
+    assert_eq!(files.lines(), "a b late later half c d");
+}
+
+#[test]
+fn late_lines_are_resumed_once_also_from_a_compressed_part() {
+    let site = Site::new("native", &[]);
+    for (pattern, is_served) in [("app.log", false), ("*", true)] {
+        let files = Files::new();
+        let log = if is_served {
+            site.url("s").into()
+        } else {
+            files.log.dir.clone()
+        };
+        let resume = || assert_eq!(resume(&log, &files.path(pattern), &[]), "");
+        let part = files.path("app.log.1");
+        add(&files.file, "a\n");
+        fs::File::open(&files.file)
+            .unwrap()
+            .set_modified(UNIX_EPOCH)
+            .unwrap();
+        resume();
+        fs::rename(&files.file, &part).unwrap();
+        for (file, text) in [(&files.file, "b\n"), (&part, "late\n"), (&part, "")] {
+            tick();
+            add(file, text);
+            resume();
+        }
+        add(&part, "later\n");
+        fs::write(files.path("app.log.1.gz"), gzip(&fs::read(&part).unwrap())).unwrap();
+        fs::remove_file(&part).unwrap();
+        resume();
+        resume();
+        assert_eq!(lines(&log), "a b late later");
+    }
+}
+
+#[test]
+fn late_lines_of_a_links_old_target_are_not_repeated_after_a_rollback() {
+    let files = Files::new();
+    for (target, written, line) in [
+        ("blue", "blue", 1),
+        ("green", "green", 2),
+        ("green", "blue", 3),
+        ("blue", "blue", 4),
+    ] {
+        tick();
+        add(&files.path(written), &format!("{line}\n"));
+        fs::File::open(files.path(written))
+            .unwrap()
+            .set_modified(UNIX_EPOCH + Duration::from_secs(line))
+            .unwrap();
+        let _ = fs::remove_file(&files.file);
+        symlink(target, &files.file).unwrap();
+        assert_eq!(files.resume(), "");
+        assert!(files.lines().ends_with(&line.to_string()));
+    }
+    assert_eq!(files.lines(), "1 2 3 4");
+}
+
+#[test]
+fn a_deleted_match_is_a_failure_unless_it_was_idle() {
+    let files = Files::new();
+    let [pattern, old, new] = ["*.log", "old.log", "new.log"].map(|it| files.path(it));
+    [&old, &new, &files.file]
+        .into_iter()
+        .for_each(|it| add(it, "a\n"));
+    fs::File::open(&old)
+        .unwrap()
+        .set_modified(UNIX_EPOCH)
+        .unwrap();
+    files.resume_with(&pattern, &[]);
+    fs::remove_file(&old).unwrap();
+    assert!(files.resume_with(&pattern, &[]).contains("old.log"));
+    fs::remove_file(&new).unwrap();
+    assert!(files.resume_with_loss(&pattern).contains("new.log"));
+    assert_eq!(files.resume_with(&pattern, &[]), "");
+}
+
+#[test]
+fn an_unfinished_line_is_reported_or_appended_once() {
+    let files = Files::new();
+    for text in ["1", "\n2\n3", ""] {
+        add(&files.file, text);
+        assert!(files.resume().contains("app.log is unfinished"));
+    }
+    assert_eq!(files.lines(), "1 2");
+    add(&files.file, "\n4");
+    assert_eq!(files.resume_with(&files.file, &["--unfinished-line"]), "");
+    assert_eq!(files.lines(), "1 2 3 4");
+    for text in ["", "\n", "5\n"] {
+        add(&files.file, text);
+        assert_eq!(files.resume(), "");
+    }
+    assert_eq!(files.lines(), "1 2 3 4 5");
+}
+
+#[test]
+fn lines_that_end_with_cr_alone_are_refused() {
+    let files = Files::new();
+    add(&files.file, "10%\r20%\r");
+    assert!(files.resume_with_loss(&files.file).contains("CR alone"));
+    let mut follower = files.follow(&[&files.file]);
+    while !follower.error_line().contains("CR alone") {}
+    follower.signal(Signal::TERM);
+    assert_eq!(follower.end().0, Some(4));
+    add(&files.file, "done\n");
+    assert_eq!(files.resume(), "");
+    assert_eq!(files.lines(), "10%\r20%\rdone");
 }
 
 #[test]
@@ -999,14 +1148,15 @@ fn a_link_that_is_listed_with_an_old_target_finds_the_later_targets() {
 }
 
 #[test]
-fn the_unfinished_line_of_a_listed_compressed_file_gets_a_note() {
+fn the_unfinished_line_of_a_listed_compressed_file_is_appended_once() {
     let files = Files::new();
-    for (name, text, is_noted) in [("a.gz", "1\n", false), ("b.gz", "2\n3", true)] {
+    for (name, text) in [("a.gz", "1\n"), ("b.gz", "2\n3"), ("c.gz", "4")] {
         fs::write(files.path(name), gzip(text.as_bytes())).unwrap();
-        let notes = files.resume_with(&files.path(name), &[]);
-        assert_eq!(notes.contains("is unfinished"), is_noted, "{notes}");
+        for _ in 0..2 {
+            assert_eq!(files.resume_with(&files.path(name), &[]), "");
+        }
     }
-    assert_eq!(files.lines(), "1 2");
+    assert_eq!(files.lines(), "1 2 3 4");
 }
 
 #[test]
@@ -1023,7 +1173,7 @@ fn a_compressed_part_whose_name_was_used_again_gets_a_note() {
         tick();
         fs::write(files.path(name), content).unwrap();
     }
-    let notes = files.resume();
+    let notes = files.resume_with_loss(&files.file);
     assert!(notes.contains("20260102.gz was not appended"), "{notes}");
 }
 
@@ -1086,26 +1236,69 @@ fn the_unfinished_line_of_a_compressed_file_without_a_successor_is_appended_once
 }
 
 #[test]
-fn a_continuation_that_is_named_like_a_rotated_part_is_reported() {
-    for (name, is_known) in [
-        ("app.log.1", true),
-        ("app.log.2027-01-04", true),
-        ("app.log.1", false),
+fn a_continuation_that_is_named_like_a_rotated_part_is_appended_once() {
+    for (names, is_known) in [
+        (["app.log.1", "app.log.2", "app.log.3"], true),
+        (
+            [
+                "app.log.2027-01-04",
+                "app.log.2027-01-05",
+                "app.log.2027-01-06",
+            ],
+            true,
+        ),
+        (["app.1.log", "app.2.log", "app.3.log"], false),
     ] {
         let files = Files::new();
-        let resume = || files.resume_with(&files.path("*"), &[]);
-        add(&files.file, "first\n");
+        let resume = || {
+            run(
+                files.log.verb("append", &[&files.path("*"), &"--resume"]),
+                b"",
+            )
+        };
+        let write = |name: &str, line: &str| {
+            tick();
+            add(&files.path(name), line);
+        };
+        write("app.log", "0\n");
         if is_known {
-            assert_eq!(resume(), "");
+            resume();
         }
-        tick();
-        add(&files.path(name), "second\n");
-        let said = resume();
-        assert!(
-            said.contains(&format!("{name} is named like a rotated part")),
-            "{said}"
-        );
+        write(names[0], "1\n");
+        write(names[1], "2\n");
+        let output = resume();
+        assert!(output.status.success(), "{output:?}");
+        // The logger compresses its older files, and then deletes the oldest.
+        for file in [files.file.clone(), files.path(names[0])] {
+            fs::write(
+                file.with_added_extension("gz"),
+                gzip(&fs::read(&file).unwrap()),
+            )
+            .unwrap();
+            fs::remove_file(file).unwrap();
+        }
+        write(names[1], "3\n");
+        let output = resume();
+        assert!(output.status.success(), "{output:?}");
+        fs::remove_file(files.path("app.log.gz")).unwrap();
+        resume();
+        write(names[2], "4\n");
+        resume();
+        assert_eq!(files.lines(), "0 1 2 3 4", "{names:?}");
     }
+}
+
+#[test]
+fn a_follower_notices_the_first_line_of_an_empty_continuation() {
+    let files = Files::new();
+    add(&files.file, "a\n");
+    add(&files.path("app.log.1"), "");
+    let mut follower = files.follow(&[&files.path("*")]);
+    wait_for(&mut follower, 0);
+    tick();
+    add(&files.path("app.log.1"), "b\n");
+    wait_for(&mut follower, 1);
+    assert_eq!(files.lines(), "a b");
 }
 
 #[test]
@@ -1228,17 +1421,23 @@ fn lines_that_vanish_during_an_outage_are_appended_or_reported() {
         fs::remove_file(path("twice")).unwrap();
         if is_restarted {
             site.start_with(&[("PROGLOG_LISTEN", &address)]);
-            wait_for(&mut follower, 7);
+            wait_for(&mut follower, 9);
             let all = lines(url.as_ref());
             let mut all = Vec::from_iter(all.split(' '));
             all.sort_unstable();
-            let expected = "cut-2 kept-2 moved-2 old older rotated-1 rotated-2 twice-1";
+            let expected =
+                "cut-2 kept-2 moved-1 moved-2 old older rotated-1 rotated-2 twice-1 twice-2";
             assert_eq!(all.join(" "), expected);
         }
         follower.signal(Signal::TERM);
-        let (_, _, said) = follower.end();
+        let (code, _, said) = follower.end();
+        assert_eq!(code, Some(4), "{said}");
         let is_reported = |name: &str| said.contains(&format!("{name}.log was removed"));
         let reported = ["cut", "moved", "twice", "rotated", "kept"].map(is_reported);
-        assert_eq!(reported, [true, true, true, false, false], "{said}");
+        assert_eq!(
+            reported,
+            [true, !is_restarted, !is_restarted, false, false],
+            "{said}"
+        );
     }
 }

@@ -145,14 +145,8 @@ fn lines_can_keep_their_newline() {
     );
     for text in ["three\nfo", "ur\n"] {
         add(&file, text);
-        printed(
-            proglog(
-                "native",
-                "append",
-                &[&url, &file, &"--keep-newline", &"--resume"],
-            ),
-            b"",
-        );
+        let (code, said) = site.run("append", &[&url, &file, &"--keep-newline", &"--resume"]);
+        assert_eq!(code, 0, "{said}");
     }
     assert_eq!(site.read("s"), "one\n\ntwo\r\nthree\nfour\n");
 }

@@ -1,11 +1,12 @@
 //! Moves on from the marked part to the next one, and explains where lines may be missing.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{collections::BTreeSet, io, path::Path};
 
 use proglog_engine::Engine;
 
 use super::{
-    FollowedFile, Step, Trouble,
+    Extent, FollowedFile, Step, Trouble,
+    previous::Departure,
     step::{Read, Stamp},
 };
 use crate::{
@@ -13,13 +14,14 @@ use crate::{
     family::{Family, Found},
     mark::WINDOW_BYTES,
     name::{Rotation, Style},
-    notes, order,
+    notes::{self, Note},
+    order,
     part::Part,
     paths::in_real_directory,
 };
 
 /// A deleted part is closed once it is unchanged for this many times [`Context::quiet`].
-const DELETED_QUIETS: u32 = 5;
+pub(super) const DELETED_QUIETS: u32 = 5;
 
 impl FollowedFile {
     /// Finds the marked part, or the next part if the marked one is fully read. `rest` is `Some` if the open part is
@@ -55,6 +57,10 @@ impl FollowedFile {
         let current = family.current.as_ref();
         if last.is_none() && rest.is_none() && self.may_be_rewritten(current, context.quiet)? {
             return Ok(Some(Step::Waits));
+        }
+        // If the file was truncated, continue with its new content.
+        if self.extent == Extent::File && !family.is_unmoved() {
+            return Ok(Some(self.drain(context)?));
         }
         let is_at_home = |it: &Part| it.path.parent() == in_real_directory(&self.path).parent();
         let is_settled = |it: &Part| {
@@ -179,12 +185,7 @@ impl FollowedFile {
             let is_beside = |it: &&Part| is_first_visit && it.path.parent() == home.parent();
             let older = family.before(next).find(is_beside);
             let explained = explained.or(older.map(|it| notes::left_out(&next.path, &it.path)));
-            // Do not track late lines after a link switch: they are read if the link is switched back.
-            let open = (self.part.as_ref()).filter(|it| !it.is_decompressed && !is_switched);
-            batch.previous = last.zip(open).map(|(last, open)| Part {
-                bytes: open.part.bytes,
-                ..last.clone()
-            });
+            batch.departure = self.departure(current.filter(|_| !is_switched));
             let notes = explained
                 .into_iter()
                 .chain(skipped)
@@ -193,10 +194,24 @@ impl FollowedFile {
             if let Some(rotation) = last.and_then(|it| it.rotation.as_ref()) {
                 batch.mark.scheme = rotation.scheme();
             }
-            batch.part_number += u64::from(self.mark.position > 0);
+            batch.part_number += u64::from(self.mark.position > 0 || batch.departure.is_some());
             (batch.first_of, batch.part) = (Some(next.clone()), Some(part));
             return Ok(Some(Step::Batch(batch)));
         }
+    }
+
+    /// Returns where the open part is left, if a writer could still have it open.
+    fn departure(&self, current: Option<&Part>) -> Option<Departure> {
+        let open = &self.part.as_ref().filter(|it| !it.is_decompressed)?.part;
+        let is_copy =
+            current.is_some_and(|it| it.created_ns < open.created_ns && self.mark.was_current(it));
+        // A mark at position 0 matches any content, so only the creation time can tell a reused inode.
+        let is_known = self.mark.position > 0 || open.bytes == 0 && open.created_ns > 0;
+        (is_known && !is_copy && self.mark.is_of(open)).then(|| Departure {
+            part_number: self.part_number,
+            mark: self.mark,
+            target: self.target.clone(),
+        })
     }
 
     /// Finishes a step in which all later parts are empty. Drains and closes a deleted part once it is quiet.
@@ -221,7 +236,7 @@ impl FollowedFile {
                 return Ok(Step::Batch(batch));
             }
             // Close the deleted part, so that the file system can free its space.
-            (self.part, self.is_drained) = (None, true);
+            (self.part, self.is_drained, self.is_changed) = (None, true, true);
         }
         // A compressed part cannot grow, and there may never be a next file, so append its unfinished last line now.
         if let (None, Some(true), Some(part)) = (current, rest, &self.part)
@@ -269,11 +284,36 @@ impl FollowedFile {
         passed: &[Part],
         skipped: &[&Part],
         context: &mut Context,
-    ) -> BTreeSet<String> {
+    ) -> BTreeSet<Note> {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
         let strays = family.strays(&name, between, passed, context);
         let unread = skipped.iter().map(|it| &it.path).chain(&strays);
-        unread.map(|it| notes::skipped(it, &self.path)).collect()
+        let read = || {
+            between
+                .0
+                .into_iter()
+                .chain([between.1])
+                .chain(&family.current)
+        };
+        let is_harmless =
+            |path: &Path| Part::readable_at(path).is_some_and(|it| self.is_no_part(&it, read()));
+        unread
+            .map(|it| notes::skipped(it, &self.path).unless(is_harmless(it)))
+            .collect()
+    }
+
+    /// Returns whether `file` is an editor's backup, was written alongside the marked part, or is a copy of a part in
+    /// `read`.
+    fn is_no_part<'a>(&self, file: &Part, mut read: impl Iterator<Item = &'a Part>) -> bool {
+        let is_copy_of = |part: &Part| {
+            let is_alike = part
+                .head(WINDOW_BYTES)?
+                .starts_with(&file.head(WINDOW_BYTES)?);
+            io::Result::Ok(is_alike && part.open()?.begins_with(&file.open()?)?)
+        };
+        file.name().ends_with('~')
+            || self.mark.position > 0 && !file.is_created_since(self.mark.modified_ns)
+            || read.any(|it| is_copy_of(it).unwrap_or(false))
     }
 
     /// Returns a note if lines may be missing or repeated between the marked part and `next`.
@@ -284,7 +324,7 @@ impl FollowedFile {
         next: &Part,
         is_read: bool,
         context: &Context,
-    ) -> Option<String> {
+    ) -> Option<Note> {
         let style = last.map(|it| it.rotation.as_ref().map(|it| it.style));
         let is_alike = || {
             next.head(WINDOW_BYTES)
@@ -301,14 +341,24 @@ impl FollowedFile {
                     .next()
                     .map(|it| notes::left_out(&self.path, &it.path)),
             },
-            None if !is_read && !self.is_drained => Some(notes::lost(&self.path, Some(&next.path))),
+            None if !is_read && !self.is_drained => {
+                let is_cleaned_up = family.current.is_none() && self.was_idle();
+                Some(notes::lost(&self.path, Some(&next.path)).unless(is_cleaned_up))
+            }
             None | Some(None) => Some(notes::replaced(&self.path, &next.path)),
             Some(Some(Style::Former)) if is_alike() => {
                 Some(notes::replaced(&self.path, &next.path))
             }
             Some(Some(_)) => last
                 .filter(|it| family.lacks_part_between(it, next))
-                .map(|it| notes::lost_between(&it.path, &next.path)),
+                .map(|it| {
+                    // Without a gap in the counters, the writer may merely have created the next file late.
+                    let has_gap = order::lacks_counter_between(it, next, &family.parts);
+                    // If all of the lowest counters are unused, logrotate's `start` is the likely cause.
+                    let counter = it.rotation.as_ref().and_then(Rotation::counter);
+                    let starts_high = family.is_current(next) && counter > Some(2);
+                    notes::lost_between(&it.path, &next.path).unless(!has_gap || starts_high)
+                }),
         }
     }
 }

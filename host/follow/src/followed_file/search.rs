@@ -13,7 +13,7 @@ use crate::{
     family::{Family, Found},
     last_lines::LastLines,
     mark::{Mark, WINDOW_BYTES},
-    part::Part,
+    part::{OpenPart, Part},
     paths::real_path,
 };
 
@@ -31,6 +31,21 @@ impl FollowedFile {
             Err(Trouble::Log(error)) => Err(error),
             found => Ok(found.ok().map(|it| it.1.is_some())),
         }
+    }
+
+    /// Closes the marked part if it was deleted and read to its end, so that the next run does not report it as lost.
+    pub(crate) fn close_if_drained(
+        &mut self,
+        log: &dyn Engine,
+        context: &mut Context,
+    ) -> Result<(), Error> {
+        let position = self.mark.position;
+        let is_read =
+            |it: &mut OpenPart| it.refresh().is_ok() && it.is_deleted && it.part.bytes == position;
+        if self.part.take_if(is_read).is_some() && self.is_found(log, context)? == Some(false) {
+            (self.is_drained, self.is_changed) = (true, true);
+        }
+        Ok(())
     }
 
     pub(super) fn family(&self, context: &mut Context, is_deep: bool) -> io::Result<Family> {

@@ -4,14 +4,14 @@ use std::{fs, io, path::PathBuf};
 
 use proglog_engine::Engine;
 
-use super::{Batch, FollowedFile, Step, Trouble};
+use super::{Batch, Extent, FollowedFile, Step, Trouble, rotation::DELETED_QUIETS};
 use crate::{
     context::Context,
-    lines::{Lines, Start},
+    lines::{Change, Lines, Start},
     listing::{self, Version},
     mark::{Mark, Window},
     notes,
-    part::{Identity, OpenPart, Part, nanoseconds},
+    part::{Identity, OpenPart, Part, nanoseconds, now_ns},
 };
 
 /// The maximum number of immediate attempts at a step, if files are renamed or truncated while it runs.
@@ -36,8 +36,11 @@ impl FollowedFile {
         log: &dyn Engine,
         context: &mut Context,
     ) -> Result<Step, Trouble> {
+        let abandoned = self.abandoned_lines_note();
+        self.notes.extend(abandoned);
         for _ in 0..ATTEMPTS {
-            match self.attempt(log, context) {
+            match self.attempt_both(log, context) {
+                Ok(Some(Step::Batch(batch))) if batch.is_late => return Ok(Step::Batch(batch)),
                 Ok(Some(Step::Batch(mut batch))) => {
                     let doubt = self.is_in_doubt.then(|| notes::in_doubt(&self.path));
                     let undated = self.undated.iter().map(|it| notes::undated(it, &self.path));
@@ -53,14 +56,43 @@ impl FollowedFile {
         Ok(Step::Waits)
     }
 
+    /// Reads the previous part, and the file itself if that has no lines. Returns `None` if the step must begin again.
+    fn attempt_both(
+        &mut self,
+        log: &dyn Engine,
+        context: &mut Context,
+    ) -> Result<Option<Step>, Trouble> {
+        if let Some(late) = self.read_late(false, context)? {
+            return Ok(Some(Step::Batch(late)));
+        }
+        let step = self.attempt(log, context);
+        let must_poll_previous = self.watch_previous();
+        Ok(match step? {
+            // Finish the previous part before another takes its place.
+            Some(Step::Batch(batch)) if batch.first_of.is_some() => {
+                Some(Step::Batch(self.read_late(true, context)?.unwrap_or(batch)))
+            }
+            Some(Step::Ended { must_poll }) => {
+                self.seen_ns = now_ns();
+                Some(Step::Ended {
+                    must_poll: must_poll || must_poll_previous,
+                })
+            }
+            step => step,
+        })
+    }
+
     /// Returns `None` if the step must begin again.
     fn attempt(
         &mut self,
         log: &dyn Engine,
         context: &mut Context,
     ) -> Result<Option<Step>, Trouble> {
-        let current = Part::at(&self.path)?;
         self.part.as_mut().map_or(Ok(()), OpenPart::refresh)?;
+        if self.extent == Extent::OpenPart {
+            return Ok(Some(self.drain(context)?));
+        }
+        let current = Part::at(&self.path)?;
         // The file or its directory may have moved since it was opened.
         if let Some((open, current)) = self.part.as_mut().zip(current.as_ref())
             && open.part.is_same_file(current)
@@ -124,6 +156,23 @@ impl FollowedFile {
         self.move_on(log, context, rest, stamp)
     }
 
+    /// Reads the open part of a file that has no next part, and closes it once it is quiet.
+    pub(super) fn drain(&mut self, context: &Context) -> io::Result<Step> {
+        let has_part = self.part.as_ref().is_some_and(|it| !it.is_deleted);
+        if let Some(part) = &self.part {
+            let is_quiet =
+                part.is_decompressed || part.part.is_quiet_for(context.quiet * DELETED_QUIETS);
+            match self.read(part, self.mark, is_quiet, None, context)? {
+                Read::Batch(batch) => return Ok(Step::Batch(batch)),
+                Read::End(_) if !is_quiet => return Ok(Step::Waits),
+                read => (self.is_drained, self.part) = (matches!(read, Read::End(_)), None),
+            }
+        }
+        Ok(Step::Missing {
+            has_part: has_part && self.is_drained,
+        })
+    }
+
     /// Returns whether the file may have been copied since the mark. Lets most batches skip listing the directory.
     fn may_have_copy(&self) -> bool {
         let has_changed = |path: &PathBuf| {
@@ -174,12 +223,21 @@ impl FollowedFile {
         let Some(before) = mark.window_in(part, format.delimiter)? else {
             return Ok(Read::Changed);
         };
+        let same = current.filter(|it| it.is_same_file(&part.part));
         let start = Start {
             position: mark.position,
             is_in_line: before.tail.last().is_some_and(|&it| it != format.delimiter),
-            is_final,
+            is_final: is_final
+                || context.takes_unfinished_line
+                || part.is_decompressed && same.is_some(),
         };
         let lines = Lines::read(part, start, format)?;
+        // A rotated part cannot be refused: that would hold up all later parts.
+        if same.is_some() && lines.changes.contains(&Change::Joined) {
+            return Err(io::Error::other(
+                "its lines end with CR alone; `tr '\\r' '\\n'` converts them",
+            ));
+        }
         if lines.records.is_empty() {
             return Ok(Read::End(lines));
         }
@@ -188,22 +246,15 @@ impl FollowedFile {
         if !lines.agree_with(&window.tail) || mark.window_in(part, format.delimiter)?.is_none() {
             return Ok(Read::Changed);
         }
-        let same = current.filter(|it| it.is_same_file(&part.part));
         let path = &same.unwrap_or(&part.part).path;
-        let mut notes = Vec::from_iter(lines.changes.iter().map(|it| notes::change(path, it)));
-        if part.is_decompressed
-            && same.is_some()
-            && lines.are_last
-            && part.read(part.part.bytes - 1, 1)? != [format.delimiter]
-        {
-            notes.push(notes::unfinished(path));
-        }
+        let notes = Vec::from_iter(lines.changes.iter().map(|it| notes::change(path, it)));
         Ok(Read::Batch(Box::new(Batch {
             mark: mark.advanced((&part.part, lines.end()), &window, current),
             part_number: self.part_number,
             part: None,
             first_of: None,
-            previous: None,
+            departure: None,
+            is_late: false,
             is_of_new_target: false,
             is_of_current: same.is_some(),
             notes,

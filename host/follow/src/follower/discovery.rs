@@ -14,11 +14,11 @@ use super::{Follower, Turn};
 use crate::{
     destination::Destination,
     family::Family,
-    followed_file::FollowedFile,
+    followed_file::{Extent, FollowedFile},
     listing::is_absent,
-    mark::Mark,
+    mark::{Mark, WINDOW_BYTES},
     name::{Rotation, SEPARATORS, Style, originals, without_compression},
-    notes,
+    notes::{self, Note},
     part::{Part, identity},
     paths::{in_real_directory, is_of_log, path_text, real_path},
     pattern::Trail,
@@ -90,9 +90,13 @@ impl Follower<'_> {
                 argument.make_literal();
             }
         }
+        if is_first {
+            let times = self.stored.own_marks().map(|it| it.1.modified_ns);
+            self.last_run_ns = times.max().unwrap_or(self.start_ns);
+        }
         let mut trail = Trail::default();
         let mut paths = self.expand(&mut trail);
-        let mut named: HashSet<_> = self.files.iter().map(|it| it.file.path.clone()).collect();
+        let mut named: HashSet<_> = self.at_paths().map(|it| it.path.clone()).collect();
         paths.retain(|it| !named.contains(&it.0));
         paths.retain(|(path, is_matched)| {
             !is_matched || fs::metadata(path).map_or_else(|it| !is_absent(&it), |it| it.is_file())
@@ -110,29 +114,41 @@ impl Follower<'_> {
                 if !originals_near(&path)
                     .any(|it| named.contains(&it.0) || self.stored.knows(&it.0))
                 {
-                    self.note_once(notes::compressed(&path));
+                    let is_new = Part::readable_at(&path)
+                        .is_some_and(|it| it.modified_ns > self.last_run_ns);
+                    self.note_once(notes::compressed(&path).unless(!is_new));
                 }
                 continue;
             }
             let whole = is_matched
                 .then(|| self.whole_by_name(&path, &named))
                 .flatten();
-            if let Some(whole) = whole.filter(|_| !self.stored.has_position_in(&path)) {
-                left_out.push((path, whole));
-            } else if !self.continue_at_path(to, &path, is_matched)? {
-                unknown.push((path, is_matched));
+            match whole {
+                Some(whole) if !self.stored.has_position_in(&path) => left_out.push((path, whole)),
+                _ if !self.continue_at_path(to, &path, is_matched)? => {
+                    unknown.push((path, is_matched))
+                }
+                Some(_) => self.confine_last(),
+                None => {}
             }
         }
         self.add_unknown(unknown);
-        self.note_left_out(left_out);
         self.recall_targets(to)?;
         if is_first {
             self.add_vanished(&named);
         }
+        self.sort_left_out(left_out);
         self.adopt_held();
         if self.retire() || has_new || is_first {
-            let paths = self.files.iter().map(|it| in_real_directory(&it.file.path));
+            let paths = self.at_paths().map(|it| in_real_directory(&it.path));
             self.context.followed = paths.collect();
+            let marks = self.at_paths().map(|it| (&*it.path, it.mark));
+            let marks = self
+                .stored
+                .own_marks()
+                .chain(marks)
+                .filter(|it| it.1.position > 0);
+            self.context.marks = marks.map(|(path, mark)| (path.to_owned(), mark)).collect();
         }
         self.rewind_links();
         let now = Instant::now();
@@ -141,6 +157,19 @@ impl Follower<'_> {
             turn.wake(now);
         }
         Ok(trail)
+    }
+
+    /// Returns the followed files that have a path to themselves.
+    fn at_paths(&self) -> impl Iterator<Item = &FollowedFile> {
+        let files = self.files.iter().map(|it| &it.file);
+        files.filter(|it| it.extent != Extent::OpenPart)
+    }
+
+    /// Limits the file that was added last to [`Extent::File`].
+    fn confine_last(&mut self) {
+        if let Some(turn) = self.files.last_mut() {
+            turn.file.extent = Extent::File;
+        }
     }
 
     /// If a matched path is named like a rotated part or a backup, returns the original file.
@@ -157,35 +186,67 @@ impl Follower<'_> {
         })
     }
 
-    /// Reports each matching file that is not followed, unless it is certainly a rotated part.
-    fn note_left_out(&mut self, left_out: Vec<(PathBuf, Whole)>) {
-        let files = self.files.iter().filter(|_| !left_out.is_empty());
-        let marks: HashMap<_, _> = files
-            .map(|it| (it.file.path.clone(), it.file.mark))
-            .collect();
-        let delimiter = self.context.format.delimiter;
+    /// Takes the matching files that are named like parts or backups. Follows those that are written apart from their
+    /// original, and reports the others, unless they are certainly rotated parts.
+    fn sort_left_out(&mut self, left_out: Vec<(PathBuf, Whole)>) {
+        let files = self.at_paths().filter(|_| !left_out.is_empty());
+        let marks: HashMap<_, _> = files.map(|it| (it.path.clone(), it.mark)).collect();
+        // For each original, the creation time of a file that is followed although it is named like its part.
+        let mut apart_since = HashMap::new();
+        for file in self.at_paths().filter(|it| it.extent == Extent::File) {
+            let created_ns = Part::readable_at(&file.path).map_or(0, |it| it.created_ns);
+            apart_since.extend(originals_of(&file.path).map(|it| (it.0, created_ns)));
+        }
+        let (delimiter, mut apart) = (self.context.format.delimiter, Vec::new());
+        self.has_undecided = false;
         for (path, (whole, rotation)) in left_out {
-            let is_part = |rotation: &Rotation| {
-                let is_shown_by = |mark: &Mark| {
-                    rotation.is_typical() && mark.scheme == rotation.scheme()
-                        || mark.is_of_file_at(&path)
-                };
-                let is_apart =
-                    |mark| is_written_apart(&path, &whole, mark, delimiter) == Some(true);
-                (rotation.style == Style::Suffix && path.parent() == whole.parent()
-                    || marks.get(&whole).is_some_and(is_shown_by))
-                    && !marks.get(&whole).is_some_and(is_apart)
+            let Some(rotation) = rotation else {
+                self.note_once(notes::skipped(&path, &whole).unless(true));
+                continue;
             };
-            let note = match rotation {
-                Some(rotation) if is_part(&rotation) => continue,
-                Some(_) => notes::taken_for_part(&path, &whole),
-                None => notes::skipped(&path, &whole),
+            let Some(part) = Part::readable_at(&path) else {
+                continue;
             };
-            self.note_once(note);
+            let mark = marks.get(&whole);
+            let kinship = match mark {
+                Some(mark) => kinship(&part, &whole, mark, delimiter),
+                // The logger has deleted the original, and continues in further files.
+                None => {
+                    let is_later = apart_since
+                        .get(&whole)
+                        .is_some_and(|&it| it > 0 && part.created_ns >= it);
+                    let is_read = |it: &Mark| it.is_of(&part) || !it.precedes(&part);
+                    let stored = self
+                        .stored
+                        .at_path(&whole)
+                        .into_iter()
+                        .filter_map(|it| Mark::of(&it.0));
+                    (is_later && !Vec::from_iter(stored).iter().any(is_read))
+                        .then_some(Kinship::Apart)
+                }
+            };
+            let is_shown_by = |mark: &Mark| {
+                rotation.is_typical() && mark.scheme == rotation.scheme() || mark.is_of(&part)
+            };
+            let is_part = rotation.style == Style::Suffix && path.parent() == whole.parent()
+                || mark.is_some_and(is_shown_by);
+            self.has_undecided |= kinship == Some(Kinship::Undecided);
+            match kinship {
+                Some(Kinship::Apart) => apart.push(part),
+                Some(Kinship::Unread) => self.note_once(notes::taken_for_part(&path, &whole)),
+                _ if is_part => {}
+                _ => self.note_once(notes::taken_for_part(&path, &whole).unless(true)),
+            }
+        }
+        apart.sort_by_key(|it| (it.created_ns, it.modified_ns));
+        for part in apart {
+            self.at_start.insert(part.path.clone(), part.clone());
+            self.add_by_content(&part, true);
+            self.confine_last();
         }
     }
 
-    fn note_once(&mut self, note: String) {
+    fn note_once(&mut self, note: Note) {
         if self.reported.insert(note.clone()) {
             self.notes.push(note);
         }
@@ -202,7 +263,7 @@ impl Follower<'_> {
         };
         match is_matched {
             true => self.note_once(note),
-            false => self.report(note),
+            false => self.report(note.text),
         }
         true
     }
@@ -218,10 +279,9 @@ impl Follower<'_> {
             };
             let mut other = self.stored_file(&target, &position);
             let is_found = other.is_found(&*to.log, &mut self.context)? == Some(true);
-            let (file, age) = (&mut self.files[at].file, |it: Mark| {
-                (it.modified_ns, it.position)
-            });
-            if is_found && file.former.mark_of(&target).map(age) < Some(age(other.mark)) {
+            let file = &mut self.files[at].file;
+            if is_found && file.former.mark_of(&target).map(|it| it.age()) < Some(other.mark.age())
+            {
                 file.is_changed |= file.former.insert(&target, other.mark);
             }
         }
@@ -254,9 +314,14 @@ impl Follower<'_> {
         self.new_file(path, position.id.clone()).at(position)
     }
 
-    pub(super) fn add(&mut self, file: FollowedFile, is_matched: bool, is_open: bool) {
+    pub(super) fn add(&mut self, mut file: FollowedFile, is_matched: bool, is_open: bool) {
         self.stored.remove(&file.id);
-        self.retired.retain(|it| it.id != file.id);
+        if let Some(previous) = self.stored.take_previous(&file.id) {
+            file.restore_previous(&previous);
+        }
+        self.retired
+            .retain(|it| file.producers().all(|file| it.id != file.id));
+        file.seen_ns = self.last_run_ns;
         self.files.push(Turn {
             file,
             is_matched,
@@ -354,8 +419,8 @@ impl Follower<'_> {
         for turn in &self.files {
             if turn.is_matched && !turn.file.path.parent().is_some_and(Path::exists) {
                 homeless.push(turn.file.id.clone());
-                let position = turn.position(&self.stored, turn.is_open);
-                self.stored.insert(position);
+                let positions = turn.file.positions(&self.stored.origin, turn.is_open);
+                positions.into_iter().for_each(|it| self.stored.insert(it));
             }
         }
         let mut vacated = Vec::new();
@@ -474,19 +539,26 @@ impl Follower<'_> {
                 self.report_missing(&turn.file.path.clone());
             }
         }
-        let is_gone =
-            |it: &mut Turn| it.is_matched && it.missing.is_some() && !it.file.path.exists();
+        let is_gone = |it: &mut Turn| {
+            it.is_matched
+                && it.missing.is_some()
+                && (it.file.extent != Extent::Path || !it.file.path.exists())
+        };
         let gone: Vec<_> = self.files.extract_if(.., is_gone).collect();
         for turn in &gone {
             let is_lost =
                 turn.missing == Some(false) && !turn.file.is_drained && turn.file.sequence() > 0;
-            self.notes
-                .extend(is_lost.then(|| notes::lost(&turn.file.path, None)));
-            let mut position = turn.position(&self.stored, false);
+            let lost = || notes::lost(&turn.file.path, None).unless(turn.file.was_idle());
+            self.notes.extend(is_lost.then(lost));
+            let mut positions = turn.file.positions(&self.stored.origin, false);
             // If the last part is still there, later ones may join it while the file itself is missing.
-            position.is_gone = turn.missing == Some(false);
-            self.stored.insert(position.clone());
-            self.retired.push(position);
+            positions[0].is_gone = turn.missing == Some(false);
+            for position in positions {
+                self.stored.insert(position.clone());
+                self.retired.push(position);
+            }
+            // Search again if another file has the path now.
+            self.has_missing |= turn.file.path.exists();
             self.at_start.remove(&turn.file.path);
             self.descriptors_left += usize::from(turn.has_descriptor);
         }
@@ -503,23 +575,48 @@ impl Follower<'_> {
 
     /// Reports a problem with an argument, only once.
     fn report(&mut self, message: String) {
-        match self.reported.insert(message.clone()) {
-            true if !self.settings.is_following => self.fail(Error::new(ErrorKind::Io, message)),
-            true => self.notes.push(message),
+        let note = Note::warning(message);
+        match self.reported.insert(note.clone()) {
+            true if !self.settings.is_following => self.fail(Error::new(ErrorKind::Io, note.text)),
+            true => self.notes.push(note),
             false => {}
         }
     }
 }
 
-/// Returns whether the file at `path` has newer lines that never were in `whole`, which was not rotated. Some loggers continue
-/// in a file that is named like a rotated part.
-fn is_written_apart(path: &Path, whole: &Path, mark: &Mark, delimiter: u8) -> Option<bool> {
-    let (part, file) = (Part::readable_at(path)?, Part::readable_at(whole)?);
+/// What a file that is named like a rotated part is, if its original has not been rotated.
+#[derive(Clone, Copy, PartialEq)]
+enum Kinship {
+    /// It was created after the original, and has lines that never were in it. Some loggers continue in such a file.
+    Apart,
+    /// It has new lines, but is older than the original. It may be a part, whose earlier lines must not be repeated.
+    Unread,
+    /// It has no lines of its own so far, like a copy that is being made.
+    Undecided,
+}
+
+/// Compares `part` with `whole`, which has the mark `mark`. Returns `None` for an ordinary part or an old file.
+fn kinship(part: &Part, whole: &Path, mark: &Mark, delimiter: u8) -> Option<Kinship> {
+    let file = Part::readable_at(whole).filter(|it| mark.is_of(it) || mark.inode == 0)?;
+    let is_younger = file.created_ns > 0 && part.created_ns >= file.created_ns;
     let is_newer = match mark.position {
-        0 => file.bytes > 0 && part.modified_ns > file.modified_ns,
-        _ => mark.precedes(&part) && mark.is_in(&file, delimiter) && !mark.is_in(&part, delimiter),
+        0 => is_younger && file.bytes > 0 && part.modified_ns > file.modified_ns,
+        _ => mark.precedes(part) && !mark.is_in(part, delimiter),
     };
-    Some(mark.is_of(&file) && is_newer && !file.open().ok()?.begins_with(&part.open().ok()?).ok()?)
+    if part.bytes == 0 {
+        return is_younger.then_some(Kinship::Undecided);
+    }
+    if !is_newer || mark.has_previous_head(&part.head(WINDOW_BYTES).ok()?) {
+        return None;
+    }
+    let is_copy = file.open().ok()?.begins_with(&part.open().ok()?).ok()?;
+    // Check the original last, because it may be truncated at any moment after it was copied.
+    mark.is_in(&file, delimiter)
+        .then_some(match (is_copy, is_younger) {
+            (true, _) => Kinship::Undecided,
+            (false, true) => Kinship::Apart,
+            (false, false) => Kinship::Unread,
+        })
 }
 
 /// Swaps each listed link with its listed target, if that comes earlier. Only the first of the two is followed, and a

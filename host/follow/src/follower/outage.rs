@@ -1,10 +1,14 @@
 //! Keeps new files open while the log cannot be reached, because they may be deleted before it can.
 
-use std::{collections::HashSet, mem};
+use std::{
+    collections::{HashMap, HashSet},
+    mem,
+};
 
 use super::Follower;
 use crate::{
     family::Family,
+    followed_file::{Extent, FollowedFile},
     mark::Mark,
     notes,
     part::{OpenPart, Part},
@@ -29,6 +33,16 @@ impl HeldFile {
     fn is_truncated(&self) -> bool {
         let head = self.open.as_ref().map(|it| it.read(0, HEAD_BYTES));
         head.is_some_and(|it| it.is_ok_and(|it| !it.starts_with(&self.head)))
+    }
+
+    /// Returns whether `other` is a copy of the file, or has replaced it and continues it. A file with the same lines
+    /// that was created only after this one's deletion has lines of its own, such as the output of the next job.
+    fn is_continued_by(&self, other: &OpenPart) -> bool {
+        self.open.as_ref().is_some_and(|open| {
+            let is_repetition =
+                other.part.bytes == open.part.bytes && other.part.created_ns > open.part.changed_ns;
+            !is_repetition && other.begins_with(open).unwrap_or(false)
+        })
     }
 }
 
@@ -74,69 +88,118 @@ impl Follower<'_> {
         }
     }
 
-    /// Releases the held files, and returns those with lines that a search by name would not find.
-    fn take_vanished(&mut self) -> Vec<HeldFile> {
+    /// Releases the held files, and returns those with lines that no later held file has.
+    fn take_held(&mut self) -> Vec<HeldFile> {
         if !self.held.is_empty() {
             // Find the files that were renamed since the last attempt.
             self.hold_new_files();
         }
-        let mut vanished = Vec::new();
+        let (mut all, mut latest) = (Vec::<HeldFile>::new(), HashMap::new());
         for mut held in mem::take(&mut self.held).into_values() {
             held.open = held.open.and_then(|it| it.refreshed().ok());
-            let is_empty =
-                held.head.is_empty() && (held.open.as_ref()).is_some_and(|it| it.part.bytes == 0);
-            if !is_empty && !self.can_find(&held) {
-                vanished.push(held);
+            if held.head.is_empty() && (held.open.as_ref()).is_some_and(|it| it.part.bytes == 0) {
+                continue;
+            }
+            let is_replaced = |it: &HeldFile| {
+                it.open.as_ref().is_some_and(|it| it.is_deleted)
+                    && held
+                        .open
+                        .as_ref()
+                        .is_some_and(|open| it.is_continued_by(open))
+            };
+            match latest.get(&held.part.path) {
+                Some(&at) if is_replaced(&all[at]) => all[at] = held,
+                _ => {
+                    latest.insert(held.part.path.clone(), all.len());
+                    all.push(held);
+                }
             }
         }
-        vanished
+        all
     }
 
-    /// Returns whether the earliest content of a held file is still at its path, or in a rotated part of the file there.
+    /// Returns whether the earliest content of a held file is still at its path, or in a rotated part that will be read.
     fn can_find(&mut self, held: &HeldFile) -> bool {
-        let Some(now) = Part::readable_at(&held.part.path) else {
+        let path = &held.part.path;
+        let now = Part::readable_at(path);
+        if now.is_none() && !self.files.iter().any(|it| it.file.has_path(path)) {
             return false;
-        };
+        }
         let is_truncated = held.is_truncated();
+        let has_head =
+            |part: &Part| (part.head(HEAD_BYTES)).is_ok_and(|it| it.starts_with(&held.head));
         let has_content = |part: &Part| match is_truncated {
-            true => (part.head(HEAD_BYTES)).is_ok_and(|it| it.starts_with(&held.head)),
-            false => part.is_same_file(&held.part),
+            true => has_head(part),
+            false => {
+                part.is_same_file(&held.part)
+                    || part.is_created_since(held.part.created_ns)
+                        && has_head(part)
+                        && part.open().is_ok_and(|it| held.is_continued_by(&it))
+            }
         };
-        has_content(&now)
-            || Family::list(&now.path, None, Mark::default(), false, &mut self.context)
+        now.as_ref().is_some_and(has_content)
+            || Family::list(path, None, Mark::default(), true, &mut self.context)
                 .is_ok_and(|family| family.parts.iter().any(has_content))
     }
 
-    /// Reports the held files that have vanished. Call this if the log will not be opened again.
+    /// Reports the vanished files whose lines only this process can still read. Call this if the log will not be opened
+    /// again.
     pub(crate) fn abandon_held(&mut self) {
-        for held in self.take_vanished() {
-            self.notes.push(notes::gone_in_outage(&held.part.path));
+        for held in self.take_held() {
+            if !self.can_find(&held) {
+                self.notes.push(notes::gone_in_outage(&held.part.path));
+            }
+        }
+        for file in self.files.iter().map(|it| &it.file) {
+            let has_rest = |it: &OpenPart| it.part.bytes > file.mark.position;
+            if file.extent == Extent::OpenPart && file.part.as_ref().is_some_and(has_rest) {
+                self.notes.push(notes::gone_in_outage(&file.path));
+            }
         }
     }
 
     /// Follows the held files that have vanished, or reports them. Call this once all other files are followed.
     pub(super) fn adopt_held(&mut self) {
-        // A path has one read position, so only its earliest file can be followed.
-        let mut adopted = HashSet::new();
-        for held in self.take_vanished() {
-            let (part, path) = (&held.part, &held.part.path);
-            let can_adopt = !held.is_truncated() && adopted.insert(path.clone());
+        let (mut adopted, delimiter) = (HashSet::new(), self.context.format.delimiter);
+        for held in self.take_held() {
+            if self.can_find(&held) {
+                continue;
+            }
+            let (path, is_truncated) = (&held.part.path, held.is_truncated());
+            let Some(open) = held.open.filter(|_| !is_truncated) else {
+                self.notes.push(notes::gone_in_outage(path));
+                continue;
+            };
+            // The path's position can only take its earliest file. Each later one gets an id of its own.
+            let is_first = adopted.insert(path.clone());
             let is_missing = Part::readable_at(path).is_none();
-            let turn = self.files.iter_mut().find(|it| it.file.path == *path);
-            match (held.open.filter(|_| can_adopt), turn) {
-                (Some(open), Some(turn))
-                    if turn.file.mark.is_of(part) || turn.file.sequence() == 0 && is_missing =>
-                {
+            let continues = |file: &FollowedFile| match &file.part {
+                _ if file.mark.is_of(&open.part) => true,
+                _ if file.sequence() == 0 => is_missing,
+                Some(part) => open.begins_with(part).unwrap_or(false),
+                None => {
+                    !file.is_drained && matches!(file.mark.window_in(&open, delimiter), Ok(Some(_)))
+                }
+            };
+            match self.files.iter_mut().find(|it| it.file.has_path(path)) {
+                Some(turn) if is_first && continues(&turn.file) => {
                     turn.file.switch_to(open, false);
                     turn.missing = None;
                 }
-                (Some(open), None) if is_missing && !self.stored.knows(path) => {
+                None if is_missing && !self.stored.knows(path) => {
                     let id = self.stored.new_id(path);
                     let mut file = self.new_file(path, id);
                     file.switch_to(open, false);
                     self.add(file, held.is_matched, false);
                 }
-                _ => self.notes.push(notes::gone_in_outage(path)),
+                _ => {
+                    let id = self.stored.new_id(path);
+                    self.add(
+                        FollowedFile::of_open_part(path.clone(), id, open),
+                        true,
+                        false,
+                    );
+                }
             }
         }
     }

@@ -3,7 +3,7 @@
 use super::{
     run,
     step::{
-        Step::{self, CatchUp, Destroy, KillFollower, Replace, Round, Store, Write},
+        Step::{self, CatchUp, Destroy, KillFollower, Replace, Round, Store, Write, WriteLate},
         Stop,
     },
     writer::{Scheme, Setup},
@@ -132,4 +132,18 @@ fn a_note_tells_of_a_release_that_is_emptied_and_rotated_unread_after_a_rollback
         let is_noted = |it: &String| it.contains("its lines are missing");
         assert!(world.notes.iter().any(is_noted), "{:?}", world.notes);
     });
+}
+
+#[test]
+fn late_lines_are_found_in_a_compressed_part_that_begins_like_the_next() {
+    let setup = Setup {
+        scheme: Scheme::Numbered,
+        compression_delay: Some(1),
+        ..COPIED
+    };
+    let kill = KillFollower(Stop::Nowhere);
+    check(
+        setup,
+        &[ROTATE, CatchUp, WriteLate, kill, WriteLate, ROTATE, ROTATE],
+    );
 }

@@ -9,6 +9,8 @@ pub(super) enum Step {
         line_bytes: Vec<usize>,
         adds_half_line: bool,
     },
+    /// Writes a line to the newest rotated part, as an old process does.
+    WriteLate,
     Rotate {
         reopens_late: bool,
     },
@@ -51,7 +53,8 @@ impl Step {
     pub(super) fn choose(random: &mut Rng, can_move: bool) -> Vec<Self> {
         let arrives = [(); 2].map(|()| random.u8(..4) > 0);
         let step = match random.u8(..100) {
-            0..30 => Self::Write {
+            0..6 => Self::WriteLate,
+            6..30 => Self::Write {
                 line_bytes: (0..random.usize(1..5))
                     .map(|_| [0, 10, 10, 100, 700, 700, 5000][random.usize(..7)])
                     .collect(),

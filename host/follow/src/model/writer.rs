@@ -93,6 +93,8 @@ pub(super) struct Writer {
     /// The second half of a line that is half written.
     rest: String,
     written: Vec<String>,
+    /// The lines that were written to a rotated part after its successor was begun. They may arrive in any order.
+    late: Vec<String>,
     /// The indexes in `written` of the lines whose part was deleted before it was rotated.
     destroyed: HashSet<usize>,
     /// The indexes of the lines whose part the follower cannot recognize. It may skip them if it warns.
@@ -131,6 +133,7 @@ impl Writer {
             position: 0,
             rest: String::new(),
             written: Vec::new(),
+            late: Vec::new(),
             destroyed: HashSet::new(),
             unrecognized: HashSet::new(),
             first: 0,
@@ -255,6 +258,20 @@ impl Writer {
                 .unwrap()
                 .write_all(format!("{BANNER}\nof another program\n").as_bytes())
                 .unwrap();
+        }
+    }
+
+    pub(super) fn write_late(&mut self) {
+        use Scheme::{Copied, CopiedWithHole, Deployment};
+        let is_renamed = !matches!(self.setup.scheme, Copied | CopiedWithHole | Deployment);
+        let part = self.parts.last().filter(|_| is_renamed);
+        if let Some(Ok(mut file)) =
+            part.map(|it| File::options().append(true).open(self.directory.join(it)))
+        {
+            let line = format!("late-{}", self.late.len());
+            file.write_all(format!("{line}\n").as_bytes()).unwrap();
+            self.late.push(line);
+            tick();
         }
     }
 
@@ -423,7 +440,18 @@ impl Writer {
             (from..to).all(is_destroyed)
                 && (is_loss_noted || may_repeat || from == 0 || !is_destroyed(from - 1))
         };
+        for line in &self.late {
+            let times = self.appended.iter().filter(|it| *it == line).count();
+            assert!(
+                times == 1 || may_repeat && times > 1 || self.was_destroyed && times == 0,
+                "writer {}: {line} is there {times} times",
+                self.number
+            );
+        }
         for (number, line) in self.appended.iter().enumerate() {
+            if self.late.contains(line) {
+                continue;
+            }
             // Allow half a line from the end of a replaced file: its second half was lost with the replacement.
             if is_loss_noted && *line == format!("{}-", self.number) {
                 continue;

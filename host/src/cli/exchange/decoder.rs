@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use proglog::{Frame, Frames, Offset};
 use proglog_engine::wire::without_bom;
+use proglog_follow::is_text;
 
 use super::{
     item::{CopiedRecord, Format, Item},
     line::read_line,
 };
-use crate::cli::text::is_text;
 
 /// The beginning of the only line that a binary export can have. No frame begins like that.
 const EXPORT_BEGIN: &[u8] = b"{\"export_begin\":";

@@ -4,6 +4,7 @@ use std::{ops::Range, process::ExitCode, time::Duration};
 
 use proglog::{AppendOptions, Durability, NewRecord, Offset};
 use proglog_engine::wire::{check_json, without_bom};
+use proglog_follow::has_cr_line_ends;
 use proglog_host::{Engine, Error, ErrorKind};
 
 use super::{
@@ -18,7 +19,7 @@ use crate::cli::{
     output::{note, progress::Progress},
     signals::Stopped,
     target::Target,
-    text::{count, is_text, preview},
+    text::{count, preview},
 };
 
 /// How many characters of a line or value an error message shows.
@@ -260,8 +261,7 @@ impl<'a> Appender<'a> {
         let is_one_value = |value| self.is_json && check_json(value).is_ok();
         if self.append.null
             || self.file_starts.last() != Some(&before)
-            || !line.split_last().is_some_and(|it| it.1.contains(&b'\r'))
-            || !is_text(line)
+            || !has_cr_line_ends(line)
             || self.value_of(line, before).is_none_or(is_one_value)
         {
             return Ok(());

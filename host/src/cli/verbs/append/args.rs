@@ -38,7 +38,7 @@ const FRAME_OVERHEAD_BYTES: u64 = 48;
 /// fingerprint of its content. It follows rotations, moves and replacements. After a restart it reads missed lines from
 /// the rotated files (parts), such as access.log.1 or access.log-20261231.gz. A quoted pattern also finds files that
 /// appear later. If the log cannot be written or the server is unreachable, it retries. --resume does the same, but
-/// exits once it has read the files to the end.
+/// exits once it has read the files to the end. If lines are missing, both warn, continue, and end with exit code 4.
 ///
 /// --producer-id numbers the lines of any input, such as a pipe, so that you can safely repeat the command: lines that
 /// the log already has are skipped. A line whose record was removed is skipped too, but only if the log has a later
@@ -69,7 +69,7 @@ pub(crate) struct Append {
     /// Keep running, and append new lines as they are written
     ///
     /// A line without a newline at the end of a file is appended once its newline arrives or the file is replaced.
-    /// Ctrl-C and SIGTERM end the command, with exit code 0.
+    /// Ctrl-C and SIGTERM end the command, with exit code 0 unless lines are missing.
     #[arg(short, long, group = "following", requires = "files", conflicts_with_all = ["producer_id", "expect_next", "decompress"])]
     pub(super) follow: bool,
     /// Append the lines that are new since the last --resume or --follow, then exit
@@ -115,9 +115,10 @@ pub(crate) struct Append {
     /// Producer sequence of the first line; incremented for each following line
     #[arg(long, value_name = "N", value_parser = parse_number, default_value_t = 0, requires = "producer_id")]
     pub(super) producer_sequence: u64,
-    /// With --producer-id, append the last line even if it has no newline
+    /// With --producer-id or --resume, append the last line even if it has no newline
     ///
-    /// By default such a line is not appended, because it may be half written, and the exit code is 4.
+    /// By default such a line is not appended, because it may be half written. With --producer-id the exit code is then
+    /// 4, and --resume leaves the line for its next run, with a note.
     #[arg(long)]
     pub(super) unfinished_line: bool,
     /// Append only if the first line gets this offset; otherwise exit with 6

@@ -58,14 +58,14 @@ pub(super) fn run(append: &Append, target: &dyn Target) -> Done {
             done => break done,
         }
     };
+    session.abandon(&run);
     let done = done.and(match session.failure() {
         Some(error) if error.kind() == ErrorKind::Io => {
             Err(Failure::new("unreadable", error.to_string()))
         }
-        other => other.map_or(Ok(()), |error| Err(error.clone().into())),
+        other => other.map_or(Ok(()), |error| Err(error.into())),
     });
     if done.is_err() {
-        session.abandon(&run);
         rollback.restore();
     }
     append.print_summary(run.appended, done.is_ok())?;
@@ -77,6 +77,7 @@ fn settings<'a>(append: &'a Append, target: &dyn Target) -> Result<Settings<'a>,
     Ok(Settings {
         files: &append.files,
         is_following: append.follow,
+        takes_unfinished_line: append.unfinished_line,
         origin: append.origin.as_deref(),
         is_remote: !target.capabilities().has_files,
         initial_offset: append.storage.initial_offset,
