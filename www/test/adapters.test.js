@@ -273,7 +273,7 @@ for (const hasHistory of [true, false]) {
     const bob = await openDoc(name, "bob");
     await bob.provider.settled();
     await ann.provider.destroy();
-    await request("DELETE", `records/${name}?offset=1`);
+    await request("DELETE", `records/${name}?offset=1&keep_state=false`);
     const left = hasHistory ? "one three four" : " four";
     await becomes(() => `${bob.text}`, left);
     ann = await openDoc(name, "ann");

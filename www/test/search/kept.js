@@ -71,7 +71,7 @@ export class Kept {
   /** Changes a foreign note, and says how. */
   async change() {
     const [stream, lot, headers] = [this.pick(), this.#below(8), { "content-type": "application/json" }];
-    const removal = [`stream/${stream}`, `records/${stream}?offset=0`, `records/${stream}?after=0`][lot];
+    const removal = [`stream/${stream}`, `records/${stream}?offset=0&keep_state=false`, `records/${stream}?after=0&keep_state=false`][lot];
     if (removal) return `DELETE ${removal}: ${(await this.#host.ask(removal, { method: "DELETE" })).status}`;
     await this.#host.ask(`stream/${stream}`, { method: "PUT", headers });
     if (lot === 3) this.closed.add(stream);

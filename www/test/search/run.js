@@ -353,7 +353,7 @@ export class Run {
       // Favour the last two records, which devices may not have pulled yet.
       const record = this.#pick(this.#below(2) ? records : records.slice(-2));
       if (!record) return;
-      assert.equal((await remove(`offset=${record.offset}`)).status, 200);
+      assert.equal((await remove(`offset=${record.offset}&keep_state=false`)).status, 200);
       this.story.push(`  ${record.name} at ${record.offset}`);
       this.#redacted.set(record.name, record.offset);
     });
@@ -362,7 +362,7 @@ export class Run {
   /** @param {(query: string) => Promise<unknown>} remove @param {number} last the last offset to keep */
   #cut(remove, last) {
     for (const [name, offset] of this.#redacted) if (offset > last) this.#redacted.delete(name);
-    return remove(`after=${last}`);
+    return remove(`after=${last}&keep_state=false`);
   }
 
   /** @param {number} backup */
