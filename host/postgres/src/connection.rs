@@ -81,9 +81,10 @@ impl Connection {
         timeout: Duration,
     ) -> Result<Self, Fault> {
         static WARNING: Once = Once::new();
+        let needs_consent = tls.is_optional && !tls.may_fall_back(&config);
         let connect = async {
             match config.connect(tls.connector.clone()).await {
-                Err(error) if tls.is_optional && Fault::may_be_due_to_tls(&error) => {
+                Err(error) if tls.may_fall_back(&config) && Fault::may_be_due_to_tls(&error) => {
                     let plain = config
                         .ssl_mode(SslMode::Disable)
                         .connect(tls.connector.clone());
@@ -98,7 +99,15 @@ impl Connection {
         };
         let connected =
             wait(timeout, connect)?.ok_or_else(|| Fault::Transient(silence(timeout)))?;
-        let (client, wire) = connected.map_err(|error| Fault::of_login(&error))?;
+        let (client, wire) = connected.map_err(|error| match Fault::of_login(&error) {
+            Fault::Setup(kind, why) if needs_consent && Fault::may_be_due_to_tls(&error) => {
+                Fault::Setup(
+                    kind,
+                    format!("{why}; to try without TLS, set sslmode=prefer"),
+                )
+            }
+            fault => fault,
+        })?;
         Ok(Self {
             client,
             wire: Box::new(wire),

@@ -20,7 +20,10 @@ use rustls::{
     sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
 };
-use tokio_postgres::config::{SslMode, SslNegotiation};
+use tokio_postgres::{
+    Config,
+    config::{SslMode, SslNegotiation},
+};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use x509_cert::{
     Certificate,
@@ -33,8 +36,10 @@ use crate::parameters::{Parameters, user_file};
 pub(crate) struct Tls {
     pub(crate) mode: SslMode,
     pub(crate) negotiation: SslNegotiation,
-    /// Whether to try again without TLS if the host refuses a login with it.
+    /// Whether the parameters demand neither TLS nor a trusted certificate.
     pub(crate) is_optional: bool,
+    /// Whether the user has chosen the `sslmode`.
+    is_chosen: bool,
     pub(crate) connector: MakeRustlsConnect,
 }
 
@@ -82,8 +87,15 @@ impl Tls {
             },
             negotiation: negotiation.unwrap_or(SslNegotiation::Postgres),
             is_optional,
+            is_chosen: parameters.bytes("sslmode").is_some(),
             connector: MakeRustlsConnect::new(config),
         })
+    }
+
+    /// Returns whether to try again without TLS after a login with it has failed. `config` has the host's resolved address.
+    pub(crate) fn may_fall_back(&self, config: &Config) -> bool {
+        let is_loopback = matches!(config.get_hostaddrs(), [it] if it.to_canonical().is_loopback());
+        self.is_optional && (self.is_chosen || is_loopback)
     }
 }
 
@@ -314,5 +326,31 @@ fn unchecked_scheme(key: &AlgorithmIdentifierOwned) -> Option<SignatureScheme> {
         "1.3.132.0.35" => Some(SignatureScheme::ECDSA_NISTP521_SHA512),
         "1.3.101.113" => Some(SignatureScheme::ED448),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_tls_is_given_up_only_on_loopback_or_by_choice() {
+        for (address, query, expected) in [
+            ("192.0.2.1", "", false),
+            ("2001:db8::1", "", false),
+            ("::ffff:192.0.2.1", "", false),
+            ("192.0.2.1", "?sslmode=prefer", true),
+            ("192.0.2.1", "?sslmode=allow", true),
+            ("127.0.0.1", "", true),
+            ("::1", "", true),
+            ("::ffff:127.0.0.1", "", true),
+            ("127.0.0.1", "?sslmode=require", false),
+        ] {
+            // The address decides, whatever the name suggests.
+            let parameters = Parameters::of(&format!("postgres://app@localhost/app{query}"));
+            let (tls, mut config) = (Tls::of(&parameters.unwrap(), false).unwrap(), Config::new());
+            config.hostaddr(address.parse().unwrap());
+            assert_eq!(tls.may_fall_back(&config), expected, "{address}{query}");
+        }
     }
 }
