@@ -20,7 +20,7 @@ use super::{
     message::Message,
     notices::{Notice, Notices, decoded},
 };
-use crate::{Error, ErrorKind, Result, random};
+use crate::{Error, ErrorKind, NOT_LOADED, Result, STREAMS, random};
 
 /// The file that identifies the active server, as (log, file). No real log is named `/`.
 pub(super) const OWNER: (&str, &str) = ("/", "server");
@@ -35,6 +35,8 @@ const READ_SINGLY: usize = 4;
 
 pub(super) struct Files {
     pub(super) cluster: NatsCluster,
+    /// The name of the server's own log, at `/`.
+    server: String,
     prefix: String,
     /// Created when the first file is written.
     stream: OnceLock<JetStream>,
@@ -46,6 +48,7 @@ impl Files {
     pub(super) fn new(cluster: NatsCluster, server: &str) -> Self {
         Self {
             cluster,
+            server: server.to_owned(),
             prefix: format!("proglog.files.{}", token(server)),
             stream: OnceLock::new(),
             owner: OnceLock::new(),
@@ -83,6 +86,35 @@ impl Files {
             self.stream.get_or_init(|| found);
         }
         Ok(self.stream.get())
+    }
+
+    /// Like [`Files::stream`], but fails if the server's streams have logs and no files. The server would seem to be empty.
+    pub(super) fn expected_stream(&self) -> Result<Option<&JetStream>> {
+        let Self {
+            cluster, server, ..
+        } = self;
+        let logs = format!("proglog.log.{}/{STREAMS}/", token(server));
+        // Look again at the end, because another server may have created its first stream meanwhile.
+        if self.stream()?.is_none()
+            && JetStream::exists_below(cluster, &logs)?
+            && self.stream()?.is_none()
+        {
+            let message = format!(
+                "NATS has logs below {cluster}/{server}/{STREAMS}/, but has lost the settings of these streams; {NOT_LOADED}, \
+                 or export each log and use another name for the server"
+            );
+            return Err(Error::new(ErrorKind::Corrupt, message));
+        }
+        Ok(self.stream.get())
+    }
+
+    /// Returns the command with which an operator makes a server's log at `/` count as new. `None` if no server has used it.
+    pub(super) fn command_to_forget_owner(&self) -> Result<Option<String>> {
+        let owned = self.read(OWNER.0, OWNER.1)?.and(self.stream.get());
+        Ok(owned.map(|stream| {
+            let subject = stream.subject(&subject(OWNER.0, OWNER.1, 0));
+            format!("nats stream purge {} --subject {subject}", stream.name)
+        }))
     }
 
     /// Runs a query on the stream, with retries. Returns the default if no file was written yet.
@@ -156,7 +188,7 @@ impl Files {
     }
 
     fn stream_to_write(&self) -> Result<&JetStream> {
-        if let Some(stream) = self.stream()? {
+        if let Some(stream) = self.expected_stream()? {
             return Ok(stream);
         }
         let (cluster, prefix) = (&self.cluster, &self.prefix);
@@ -202,7 +234,7 @@ impl Files {
 
     /// Returns whether `log` is the server's own log, at `/`.
     pub(super) fn is_root(&self, log: &str) -> bool {
-        self.prefix == format!("proglog.files.{}", token(log))
+        log == self.server
     }
 
     fn announce(&self, log: &str) {

@@ -134,6 +134,17 @@ struct Replica {
     current: bool,
 }
 
+#[derive(Deserialize)]
+struct Names {
+    streams: Option<Vec<String>>,
+}
+
+/// Returns the name of a stream whose subjects begin with `prefix`, without its number.
+fn start_of_name(prefix: &str) -> String {
+    let plain = prefix.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    format!("{plain:.80}")
+}
+
 /// Encodes any text as one token of a subject.
 pub(super) fn token(text: &str) -> String {
     const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'/');
@@ -155,6 +166,31 @@ impl JetStream {
         Ok(name.map(|name| Self::named(cluster, prefix, name)))
     }
 
+    /// Returns whether the subjects of any stream begin with `start`. Reads the names of all streams.
+    pub(super) fn exists_below(cluster: &NatsCluster, start: &str) -> Result<bool> {
+        let (start_of_name, mut offset) = (start_of_name(start), 0);
+        loop {
+            let page = json!({"offset": offset});
+            let page: Names = cluster.retry(|| cluster.api("STREAM.NAMES", &page))?;
+            let names = page.streams.unwrap_or_default();
+            if names.is_empty() {
+                return Ok(false);
+            }
+            offset += names.len();
+            // Different subjects can lead to the same start of a name.
+            for name in names.iter().filter(|it| it.starts_with(&start_of_name)) {
+                let info = || match cluster.api(&format!("STREAM.INFO.{name}"), &json!({})) {
+                    Err(fault) if fault.is(NO_STREAM) => Ok(Value::Null),
+                    info => info,
+                };
+                let subject = &cluster.retry(info)?["config"]["subjects"][0];
+                if subject.as_str().is_some_and(|it| it.starts_with(start)) {
+                    return Ok(true);
+                }
+            }
+        }
+    }
+
     /// Creates a stream from `config` plus the settings common to all streams. If another client creates the stream
     /// first, returns that stream. `number` is the name's suffix: see [`number_for`].
     pub(super) fn create(
@@ -163,8 +199,7 @@ impl JetStream {
         number: u64,
         mut config: Value,
     ) -> Result<Self> {
-        let plain = prefix.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
-        let name = format!("{plain:.80}-{number:016x}");
+        let name = format!("{}-{number:016x}", start_of_name(prefix));
         let options = &cluster.options;
         let is_cluster = cluster.client.server_info().cluster.is_some();
         config["name"] = json!(name);
@@ -558,10 +593,6 @@ impl JetStream {
 }
 
 fn name_of(cluster: &NatsCluster, prefix: &str) -> Result<Option<String>, Fault> {
-    #[derive(Deserialize)]
-    struct Names {
-        streams: Option<Vec<String>>,
-    }
     let names: Names = cluster.api("STREAM.NAMES", &json!({"subject": format!("{prefix}.>")}))?;
     match names.streams.and_then(|mut names| names.pop()) {
         Some(name) if !name.starts_with("proglog-") => {

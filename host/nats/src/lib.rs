@@ -110,11 +110,21 @@ impl NatsHome {
         JetStream::create(cluster, &self.prefix(), number, config)
     }
 
-    /// Like [`NatsHome::find`], but fails if a stream has its configuration and no log. A new log would reuse its offsets.
+    /// Like [`NatsHome::find`], but fails if a server or a stream has its files and no log. A new log would reuse its offsets.
     fn find_expected(&self) -> Result<Option<JetStream>> {
         let found = self.find()?;
         if found.is_some() || self.files.cluster.options.in_memory {
             return Ok(found);
+        }
+        if self.files.is_root(&self.name)
+            && let Some(command) = self.files.command_to_forget_owner()?
+        {
+            let message = format!(
+                "NATS has lost the server's log at {self}; {NOT_LOADED}, or give up that log's records with `{command}`"
+            );
+            // Look again, because another server may have started meanwhile.
+            let found = self.find()?.map(Some);
+            return found.ok_or_else(|| Error::new(ErrorKind::Corrupt, message));
         }
         let Some(config) = self.read(CONFIG_FILE)? else {
             return Ok(None);
@@ -136,13 +146,6 @@ impl NatsHome {
             (Some(stream), _) => Ok(stream),
             (None, Mode::Read) => Err(self.missing()),
             (None, Mode::Write) => {
-                if self.files.is_root(&self.name)
-                    && self.files.read(files::OWNER.0, files::OWNER.1)?.is_some()
-                {
-                    self.warn(&format!(
-                        "the log at {self} has vanished, and begins again at offset 0; if you did not delete it, {NOT_LOADED}"
-                    ));
-                }
                 if options.durability != Durability::Written {
                     self.check_syncs(self.files.cluster.options.in_memory, &[])?;
                 }
@@ -272,7 +275,7 @@ impl NatsHome {
 
     /// Fails unless the metadata files are replicated like the log. The server needs these files to find its streams.
     fn check_files(&self) -> Result<()> {
-        let Some(files) = self.files.stream()? else {
+        let Some(files) = self.files.expected_stream()? else {
             return Ok(());
         };
         let config = |of: &JetStream| Ok(self.files.cluster.retry(|| of.status())?.config);
@@ -350,12 +353,14 @@ impl HomeBackend for NatsHome {
     }
 
     fn streams(&self) -> Result<Vec<Arc<dyn HomeBackend>>> {
+        self.files.expected_stream()?;
         let names = self.files.logs_with(CONFIG_FILE)?.into_iter();
         Ok(names.map(|name| Arc::new(self.beside(name)) as _).collect())
     }
 
     fn has_server(&self) -> Result<bool> {
-        Ok(self.files.read(OWNER.0, OWNER.1)?.is_some() || !self.streams()?.is_empty())
+        Ok(self.files.read(OWNER.0, OWNER.1)?.is_some()
+            || !self.files.logs_with(CONFIG_FILE)?.is_empty())
     }
 
     fn is_discarded(&self) -> Result<bool> {

@@ -9,13 +9,14 @@ use std::{
 };
 
 use proglog::{Durability, NewRecord, Offset, Options};
-use proglog_harness::wait_until;
+use proglog_harness::{Server, wait_until};
 use proglog_host::{ErrorKind, Home, Mode, NatsCluster, NatsOptions};
 use serde_json::{Value, json};
 
 use crate::{
+    mirror::mirror,
     nodes::{Nodes, SYNCED},
-    store::serve,
+    store::{Store, serve},
 };
 
 /// Runs a command that must fail with this kind of error, and with these words in its message.
@@ -303,4 +304,33 @@ fn appends_go_on_after_a_record_that_is_too_large_and_a_full_stream() {
         assert_eq!(append(200_000, 3..6), Ok(3));
         assert_eq!(log.scan(Offset(3)).map(Result::unwrap).count(), 3);
     }
+}
+
+#[test]
+fn a_server_whose_log_or_metadata_is_lost_does_not_start_empty() {
+    let (nodes, copy) = (Nodes::start(1, SYNCED), tempfile::tempdir().unwrap());
+    for (name, lost, words) in [
+        ("shop", "shop", "lost the server's log"),
+        ("blog", "files.blog", "lost the settings"),
+    ] {
+        let server = serve(&nodes, &format!("--dir {name}"));
+        server.ok("PUT /v1/stream/s", "1");
+        server.stop();
+        nodes.api("DELETE", lost, &json!({}));
+        for flag in ["", "--join"] {
+            let serve = nodes.on_engine(&format!("serve --dir {name} {flag}"));
+            let said = Server::try_start(serve).map(drop).unwrap_err();
+            assert!(said.contains(words), "{said}");
+        }
+        let mut mirror = mirror(&nodes, &copy.path().join(name), "--from", name);
+        refused(&mut mirror, "corrupt", words);
+    }
+    // The NATS stream of the first log is named as if it were a stream of the second.
+    for name in ["new-streams-s", "new"] {
+        serve(&nodes, &format!("--dir {name}"));
+    }
+    let owner = json!({"filter": "proglog.files.shop./.server.0"});
+    nodes.api("PURGE", "files.shop", &owner);
+    let server = serve(&nodes, "--dir shop");
+    assert_eq!(server.ok("GET /v1/stream/s", ""), "[1]");
 }
