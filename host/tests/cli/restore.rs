@@ -128,10 +128,13 @@ fn the_streams_that_a_restore_replaces_are_kept(engine: &str) {
     );
     // A redaction also reaches the replaced stream.
     succeed(&site, "redact", &[&site.url("shop/b"), &"0"]);
-    assert_eq!(
-        site.ok("GET /v1/removed?prefix=shop", "")["streams"],
-        serde_json::json!([])
+    let removed_ms = &site.ok("GET /v1/removed?prefix=shop", "")["streams"][0]["removed_ms"];
+    site.ok("DELETE /v1/stream/shop/b", "");
+    site.ok(
+        &format!("POST /v1/removed/shop/b?removed_ms={removed_ms}"),
+        "",
     );
+    assert_eq!(site.read("shop/b"), r#"["later"]"#);
     site.stop();
     succeed(&site, "verify", &[&site.dir]);
 }

@@ -18,7 +18,7 @@ on_both_engines!(
     only_what_living_forks_have_inherited_is_left,
     the_journal_keeps_no_erased_record,
     a_kept_stream_can_be_redacted_and_erased,
-    a_redaction_erases_only_the_kept_relatives_that_have_the_record,
+    a_redaction_removes_only_its_record_from_the_kept_relatives,
     a_stream_is_brought_back_while_the_server_runs,
     the_time_of_removal_selects_one_of_several_streams,
     a_stopped_servers_streams_are_brought_back,
@@ -140,7 +140,7 @@ fn a_kept_stream_can_be_redacted_and_erased(engine: &str) {
     assert_eq!(site.kept(), [""; 0]);
 }
 
-fn a_redaction_erases_only_the_kept_relatives_that_have_the_record(engine: &str) {
+fn a_redaction_removes_only_its_record_from_the_kept_relatives(engine: &str) {
     let site = Site::new(engine, &[]);
     site.create("source", &[], "0");
     site.fork("early", "source");
@@ -157,6 +157,53 @@ fn a_redaction_erases_only_the_kept_relatives_that_have_the_record(engine: &str)
     assert_eq!(files_with(&site.dir, "private"), "");
     site.ok("POST /v1/removed/early", "");
     assert_eq!(site.read("early"), r#"[0,"precious"]"#);
+    site.ok("POST /v1/removed/twig", "");
+    assert_eq!(site.read("twig"), "[0]");
+}
+
+#[test]
+fn a_redaction_spares_the_other_records_of_the_streams_that_a_restore_has_replaced() {
+    let mut site = Site::new("native", &[]);
+    let backup = site.beside("backup");
+    site.create("chat", &[], r#"["private",1]"#);
+    site.create("summarized", &[], r#"["secret",1]"#);
+    assert_eq!(site.run("snapshot", &[&site.dir, &backup]).0, 0);
+    site.append("chat", "2");
+    site.fork("branch", "chat");
+    site.append("branch", "3");
+    site.append("summarized", "2");
+    site.summarize("summarized", 3, "state with secret");
+    site.ok("DELETE /v1/records/summarized?before=3", "");
+    site.stop();
+    assert_eq!(site.run("restore", &[&backup, &"--dir", &site.dir]).0, 0);
+    std::fs::remove_dir_all(backup).unwrap();
+    site.start();
+    let answer = site.ok("DELETE /v1/records/chat?offset=0", "");
+    assert_eq!(answer["copies_left"], false);
+    assert_eq!(files_with(&site.dir, "private"), "");
+    let removed = site.ok("GET /v1/removed?prefix=chat", "");
+    site.ok("DELETE /v1/stream/chat", "");
+    let removed_ms = &removed["streams"][0]["removed_ms"];
+    site.ok(
+        &format!("POST /v1/removed/chat?removed_ms={removed_ms}"),
+        "",
+    );
+    site.ok("POST /v1/removed/branch", "");
+    assert_eq!(
+        ["chat", "branch"].map(|it| site.read(it)),
+        ["[1,2]", "[1,2,3]"]
+    );
+
+    let redact = || site.run("redact", &[&site.url("summarized"), &"0"]);
+    let (code, said) = redact();
+    assert!(
+        code != 0 && said.contains(r#"version of "summarized""#),
+        "{said}"
+    );
+    assert_ne!(files_with(&site.dir, "state with secret"), "");
+    site.ok("DELETE /v1/removed/summarized", "");
+    assert_eq!(redact().0, 0);
+    assert_eq!(files_with(&site.dir, "secret"), "");
 }
 
 fn a_stream_is_brought_back_while_the_server_runs(engine: &str) {
@@ -277,12 +324,12 @@ fn a_redaction_reaches_only_descendants_and_the_callers_deleted_relatives() {
         assert_eq!(admin.create(fork, &[("stream-forked-from", source)]), 201);
     }
     let deleted = [
-        ("grandchild", None),
-        ("child", None),
-        ("bob/sibling", None),
-        ("bob/source", Some("[0,2]")),
-        ("sibling", Some("[0,1,2]")),
-        ("shared", Some("[0,1,2]")),
+        ("grandchild", "[0,2]"),
+        ("child", "[0,2]"),
+        ("bob/sibling", "[0,2]"),
+        ("bob/source", "[0,2]"),
+        ("sibling", "[0,1,2]"),
+        ("shared", "[0,1,2]"),
     ];
     for (name, _) in deleted {
         assert_eq!(admin.status(&format!("DELETE /v1/stream/{name}"), ""), 204);
@@ -294,12 +341,8 @@ fn a_redaction_reaches_only_descendants_and_the_callers_deleted_relatives() {
     );
     assert_eq!(answer["copies_left"], true);
     for (name, expected) in deleted.into_iter().rev() {
-        let is_back = admin.status(&format!("POST /v1/removed/{name}"), "") == 200;
-        assert_eq!(
-            is_back.then(|| admin.read(name)).as_deref(),
-            expected,
-            "{name}"
-        );
+        assert_eq!(admin.status(&format!("POST /v1/removed/{name}"), ""), 200);
+        assert_eq!(admin.read(name), expected, "{name}");
     }
 }
 

@@ -461,9 +461,14 @@ fn a_resumed_redaction_reaches_only_descendants() {
     stop_with_intent(&mut site, "s", "redacting", 1);
     site.start();
     assert_eq!(site.read("s"), "[0,2]");
-    assert_eq!(site.kept(), ["sibling", "source"]);
-    site.ok("POST /v1/removed/source", "");
-    assert_eq!(site.read("source"), "[0,1,2]");
+    for (name, expected) in [
+        ("source", "[0,1,2]"),
+        ("sibling", "[0,1,2]"),
+        ("child", "[0,2]"),
+    ] {
+        site.ok(&format!("POST /v1/removed/{name}"), "");
+        assert_eq!(site.read(name), expected, "{name}");
+    }
 }
 
 #[test]

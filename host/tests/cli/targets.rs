@@ -459,7 +459,7 @@ fn a_redaction_by_path_erases_or_reports_each_copy() {
 }
 
 #[test]
-fn a_redaction_by_path_erases_the_copy_that_a_restore_has_replaced() {
+fn a_redaction_by_path_reaches_the_copy_that_a_restore_has_replaced() {
     let mut site = site_with(&[]);
     site.create("a", &[], "\"secret-a\"");
     site.stop();

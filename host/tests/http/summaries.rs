@@ -662,7 +662,7 @@ fn a_gap_is_listed_even_if_it_has_the_size_of_its_record() {
 
 #[test]
 fn a_redaction_reaches_removed_forks_after_an_undeletion_without_the_source() {
-    for (redacted, deleted, erased) in [("a", "c", "c"), ("c", "a", "d")] {
+    for (redacted, deleted, reached) in [("a", "c", "c"), ("c", "a", "d")] {
         let logs = with_stream("native", 1);
         for (fork, source) in [("b", "a"), ("c", "b"), ("d", "c")] {
             let headers = [("stream-forked-from", source)];
@@ -679,8 +679,11 @@ fn a_redaction_reaches_removed_forks_after_an_undeletion_without_the_source() {
         logs.json("DELETE", "/v1/removed/b", "");
         logs.json("DELETE", &format!("/v1/stream/{deleted}"), "");
         logs.json("DELETE", &format!("/v1/records/{redacted}?offset=0"), "");
-        let undeleted = logs.ask("POST", &format!("/v1/removed/{erased}"), &[], "");
-        assert_eq!(undeleted.0, 404, "{erased}");
+        logs.json("POST", &format!("/v1/removed/{reached}"), "");
+        assert_eq!(
+            logs.json("GET", &format!("/v1/stream/{reached}"), ""),
+            json!([])
+        );
     }
 }
 

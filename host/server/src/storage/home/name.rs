@@ -66,7 +66,12 @@ pub(crate) struct RemovedName {
 }
 
 impl RemovedName {
-    /// Also accepts `.removed-ID`, which mirrors and earlier releases write. The missing numbers are 0.
+    /// Returns `false` if the name has no life number, as after a restore of all streams or for unreadable settings.
+    pub(crate) fn is_known_deletion(self) -> bool {
+        self.life != Life(0)
+    }
+
+    /// Also accepts `.removed-ID`, which earlier releases write. The missing numbers are 0.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let mut parts = name.strip_prefix(REMOVED)?.split('-');
         let mut number = |radix| u64::from_str_radix(parts.next().unwrap_or("0"), radix).ok();

@@ -30,7 +30,7 @@ use crate::{
         summary,
     },
     sha256,
-    storage::set_aside,
+    storage::{home::RemovedName, set_aside},
     streams::{
         Settings, Stream,
         redact::{
@@ -216,12 +216,12 @@ impl Redactions {
         }
         // Do all that needs the caller's rights before storing the intent, because a resumed redaction has no caller.
         redaction.redact_dependents(|it| !family.is_dependent(it))?;
-        are_left |= !self.delete_removed_relatives(
+        are_left |= !self.redact_removed_relatives(
             members,
             offset,
             redaction.record.as_ref(),
             &administers,
-        );
+        )?;
         if has_dependents {
             set_intent(stream, Some(current_intent(stream, offset)?))?;
         }
@@ -242,15 +242,16 @@ impl Redactions {
         Ok(copies)
     }
 
-    /// Deletes the kept files of those removed relatives of `family` that may have the record, if they descend from
-    /// `family[0]` or the caller `administers` them. Returns `true` if no copy is left.
-    fn delete_removed_relatives(
+    /// Redacts the record in those removed relatives of `family` that descend from `family[0]`, or that the caller
+    /// `administers`. Erases those in which that is impossible, but fails instead if a restore has replaced one: nobody
+    /// has asked for its deletion. Returns `true` if no copy is left.
+    fn redact_removed_relatives(
         &self,
         family: &[Arc<Stream>],
         offset: Offset,
         record: Option<&Record>,
         administers: &dyn Fn(&str) -> bool,
-    ) -> bool {
+    ) -> Outcome<bool> {
         let links = family.iter().map(|it| (it.config.id, &it.config.fork));
         let ids = links.flat_map(|(id, fork)| iter::once(id).chain(fork.as_ref().map(|it| it.id)));
         let ids = ids.chain(family.iter().filter_map(|it| it.config.ancestor));
@@ -279,15 +280,44 @@ impl Redactions {
                     .take(configs.len())
                     .any(|it| it.id == origin.id || is_descendant(it, &origin, offset))
         };
-        related.retain(|&it| {
-            let home = files.home_of(it);
-            home.backend.path() != own
-                && lacks_record(&self.settings.home, &home, offset, record) != Some(true)
-        });
-        let (reached, spared): (Vec<_>, Vec<_>) = related
+        let lacks = |it| lacks_record(&self.settings.home, &files.home_of(it), offset, record);
+        related.retain(|&it| files.home_of(it).backend.path() != own && lacks(it) != Some(true));
+        let (mut reached, spared): (Vec<_>, Vec<_>) = related
             .into_iter()
             .partition(|it| administers_all || it.source == origin.id || may_delete(it.id));
-        files.delete_related(reached) && spared.is_empty()
+        reached.retain(|&it| {
+            let is_redacted = lacks(it) == Some(false) && self.redact_removed(it, offset).is_ok();
+            !is_redacted || lacks(it) != Some(true)
+        });
+        let is_replaced = |it: &&RemovedName| {
+            !it.is_known_deletion() || family.iter().any(|member| member.config.id == it.id)
+        };
+        let replaced = reached.iter().filter(is_replaced);
+        if let Some(config) = replaced.filter_map(|&it| read(it)).find(|it| !it.is_erased) {
+            let name = match administers(&config.name) {
+                true => format!("{:?}", config.name),
+                false => "a fork".to_owned(),
+            };
+            let message = format!(
+                "a restore has replaced a version of {name} that may have this record, and that cannot be redacted because of \
+                 its summary or its damaged files; first bring back what you need with `proglog undelete`, or erase that \
+                 version with `proglog delete --removed`"
+            );
+            return Err(ServerError::protocol(409, "exists", message));
+        }
+        Ok(files.delete_related(reached) && spared.is_empty())
+    }
+
+    /// Redacts a record of a removed stream. Does nothing if that would withdraw a summary whose records are gone.
+    fn redact_removed(&self, removed: RemovedName, offset: Offset) -> Outcome<()> {
+        self.kept.change_removed(removed, |stream| {
+            if !is_summarized(stream, offset)? || stream.log().current_bounds()?.lowest == Offset(0)
+            {
+                let record = self.record_at(stream, offset)?;
+                self.redact_in(stream, offset, record.as_ref(), &mut Copies::default())?;
+            }
+            Ok(())
+        })
     }
 
     /// Finishes a redaction that has reached only some of the streams. Does nothing while a request has claimed one of them.
@@ -333,7 +363,8 @@ impl Redactions {
         }
         let record = self.record_at(stream, offset).ok().flatten();
         let record = record.filter(|it| Some(sha256(it.frame())) == intent.record);
-        self.delete_removed_relatives(family, offset, record.as_ref(), &|_| false);
+        // Ignore a refusal: the request has dealt with the replaced streams before it stored the intent.
+        let _ = self.redact_removed_relatives(family, offset, record.as_ref(), &|_| false);
         let mut damaged = self.unreadable_forks(stream);
         Family::new(self, family).redact_copies(&intent, &mut HashSet::new(), &mut damaged)?;
         let waiting = (!damaged.is_empty()).then_some((*intent, damaged));

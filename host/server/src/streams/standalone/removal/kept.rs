@@ -31,7 +31,7 @@ use crate::{
             lookup::Lookup,
             replay::StreamReplay,
         },
-        stream::Origin,
+        stream::{Commits, Origin},
     },
 };
 
@@ -327,6 +327,30 @@ impl KeptStreams {
             log: stream.log(),
             _held: held,
         })
+    }
+
+    /// Calls `change` with a removed stream that is not in its place. Another stream may have its name and its id.
+    pub(in crate::streams) fn change_removed<T>(
+        &self,
+        removed: RemovedName,
+        change: impl FnOnce(&Stream) -> Outcome<T>,
+    ) -> Outcome<T> {
+        let (held, config) = self.hold(Some(removed))?;
+        // Bypass the journal, whose entries belong to the stream that has the name now.
+        let (home, commits) = (held.home.clone(), Commits::Standalone(None));
+        let stream = Stream::new(
+            config,
+            home,
+            &self.settings,
+            commits,
+            Origin::Files,
+            (None, None),
+        );
+        let _apart = Apart {
+            log: stream.log(),
+            _held: held,
+        };
+        change(&stream)
     }
 
     /// Returns the stream of this name, after removing it if it has expired or its deletion has begun. A stream with
