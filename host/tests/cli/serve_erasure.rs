@@ -300,6 +300,34 @@ fn a_mirror_follows_an_erasure(engine: &str) {
 }
 
 #[test]
+fn a_mirror_keeps_a_deleted_stream_for_as_long_as_the_original() {
+    let site = Site::new("native", &[]);
+    let copy = site.beside("copy");
+    let mut mirror = mirror(&site.dir, &copy);
+    let mut catch_up = || {
+        let go_on = &mut |_| std::ops::ControlFlow::Continue(());
+        mirror.catch_up(go_on).unwrap();
+        assert_eq!(mirror.warnings(), [""; 0]);
+    };
+    for name in ["deleted", "reused"] {
+        site.create(name, &[], &format!(r#"["private {name}","kept {name}"]"#));
+    }
+    catch_up();
+    site.ok("DELETE /v1/stream/deleted", "");
+    site.ok("DELETE /v1/records/deleted?offset=0", "");
+    site.ok("DELETE /v1/stream/reused", "");
+    site.create("reused", &[], "1");
+    catch_up();
+    assert_eq!(files_with(&copy, "private deleted"), "");
+    for name in ["deleted", "reused"] {
+        assert_ne!(files_with(&copy, &format!("kept {name}")), "");
+        site.ok(&format!("DELETE /v1/removed/{name}"), "");
+        catch_up();
+        assert_eq!(files_with(&copy, &format!("kept {name}")), "");
+    }
+}
+
+#[test]
 fn a_redaction_reaches_only_descendants_and_the_callers_deleted_relatives() {
     let site = serve_limits::site(&[]);
     let rights = r#"{"user":"bob","read":["shared"],"admin":["bob/*"]}"#;

@@ -73,6 +73,11 @@ impl ClockFile {
         }
     }
 
+    /// Returns whether the file records the removal of the stream with this name and this last life.
+    pub(crate) fn has_removal(&self, name: &str, life: Life) -> bool {
+        (self.trace.as_ref()).is_some_and(|it| it.has_exactly(name, life))
+    }
+
     fn trace_at(&self, wall_ms: u64) -> Trace {
         // Estimate when the previous server stopped: it rewrote the file every hour while it ran.
         let stopped_ms = wall_ms.min(self.times.wall_ms.saturating_add(HOUR_MS));

@@ -8,6 +8,7 @@ mod lazy_log;
 mod losses;
 mod mark;
 mod redactions;
+mod removals;
 mod warnings;
 
 use std::{
@@ -27,6 +28,7 @@ use self::{
     keys::LiveKeys,
     lazy_log::LazyLog,
     mark::UnfinishedMark,
+    removals::LeftOver,
 };
 use crate::{
     Engine, Error, ErrorKind, Home, Mode, Result,
@@ -36,7 +38,7 @@ use crate::{
         config::{Config, home_of},
         manifest, summary,
     },
-    storage::{directory::ServerDirectory, files, home::CONFIG_FILE},
+    storage::{directory::Entry, files, home::CONFIG_FILE},
     streams::{
         clock::{self, ClockFile},
         erase_copy, for_full_batches,
@@ -52,6 +54,7 @@ use crate::{
 const PAUSE: Duration = Duration::from_millis(200);
 /// How often a step is repeated if retention removes the records that it is reading.
 const RETRIES_MAX: usize = 10;
+const OTHER_STREAM: &str = "it holds a different stream";
 
 /// Copies a log to another home, byte for byte, with the streams and readers that a server keeps beside it. A mirror
 /// resumes from the end of the copy and stores no other progress, so it can be stopped or killed at any time.
@@ -59,6 +62,9 @@ const RETRIES_MAX: usize = 10;
 /// A new copy is marked as unfinished, so servers and commands refuse it, until the mirror has caught up once. It then
 /// stays usable, because each log only grows, and a new stream appears with all its records. It is marked again only
 /// while the mirror skips uncopied records that a summary has replaced.
+///
+/// If the original has recorded the deletion of a stream, the copy of that stream is deleted too. Its records are erased
+/// once the original has erased its own. The copy of a stream that the original has lost stays.
 ///
 /// ```
 /// use std::ops::ControlFlow;
@@ -81,13 +87,12 @@ pub struct Mirror {
     options: Options,
     /// The logs, keyed by stream name and id. The key `None` is the top-level log, which is not a stream.
     pairs: BTreeMap<Option<(String, StreamId)>, Pair>,
-    /// The ids of mirrored streams that were removed from the source, keyed by name. If a new stream reuses one of
-    /// these names, its copy replaces the old copy.
-    removed: BTreeMap<String, StreamId>,
-    /// The names of the streams that have vanished from the original. Their copies stay.
-    lost: BTreeSet<String>,
-    /// The names of the streams that only the copy has, each with whether it is a fork. `None` until its streams are listed.
-    only_in_copy: Option<BTreeMap<String, bool>>,
+    /// The streams that only the copy has, keyed by the display names of their homes.
+    only_in_copy: BTreeMap<String, LeftOver>,
+    /// Whether the copy's streams were listed for `only_in_copy`.
+    is_surveyed: bool,
+    /// Whether the destination is known to be a copy of the original, by a common log or a recorded removal.
+    is_related: bool,
     progress: Mirrored,
     /// Set while [`Mirror::follow`] is subscribed to the original's change notifications.
     changes: Option<Changes>,
@@ -97,7 +102,7 @@ pub struct Mirror {
     has_caught_up: bool,
     /// The erased streams by their ids, each with its configuration until its copy is erased too.
     erased: BTreeMap<StreamId, Option<Config>>,
-    /// The error of each stream whose files cannot be used, keyed by the display name of its home.
+    /// The error of each stream that is left out, keyed by the display name of its home.
     skipped: BTreeMap<String, Error>,
     /// For the skipped streams with damaged records: when their directory was last modified, as by a repair.
     damaged_since: BTreeMap<String, Option<SystemTime>>,
@@ -121,6 +126,9 @@ type GoOn<'a> = dyn FnMut(Mirrored) -> ControlFlow<()> + 'a;
 /// The names and contents of metadata files. A withdrawn summary has no content.
 type ChangedFiles = Vec<(&'static str, Vec<u8>)>;
 
+/// The logs that have no [`Pair`] yet, each with its home and that of its copy.
+type Unpaired = BTreeMap<Option<(String, StreamId)>, (Home, Home)>;
+
 /// A log and its copy.
 struct Pair {
     /// The display name of `from`, which identifies it in change notifications.
@@ -141,8 +149,6 @@ struct Pair {
     keys: LiveKeys,
     /// This log's share of [`Mirror::warnings`], without the copy's name.
     warnings: BTreeSet<&'static str>,
-    /// Whether the original is known to have redacted a record.
-    has_redactions: bool,
     /// The metadata files as they were last copied.
     files: BTreeMap<&'static str, Vec<u8>>,
     /// The original's lowest offset at the last poll.
@@ -166,9 +172,9 @@ impl Mirror {
             to,
             options,
             pairs: BTreeMap::new(),
-            removed: BTreeMap::new(),
-            lost: BTreeSet::new(),
-            only_in_copy: None,
+            only_in_copy: BTreeMap::new(),
+            is_surveyed: false,
+            is_related: false,
             progress: Mirrored::default(),
             changes: None,
             is_marked: None,
@@ -186,7 +192,7 @@ impl Mirror {
     }
 
     /// Returns an error for each stream that the last call has left out, because one of its files is missing, damaged or
-    /// unreadable.
+    /// unreadable, or because the copy has another stream of its name, whose deletion the original has not recorded.
     pub fn skipped(&self) -> impl Iterator<Item = &Error> {
         self.skipped.values()
     }
@@ -205,7 +211,7 @@ impl Mirror {
     /// error of [`Mirror::skipped`] after copying all other streams.
     pub fn catch_up(&mut self, go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>) -> Result<()> {
         // Another program may have changed the copy, so compare its metadata again.
-        self.only_in_copy.take_if(|it| !it.is_empty());
+        self.is_surveyed &= self.only_in_copy.is_empty();
         let mut replaced = Vec::new();
         for (stream, pair) in &mut self.pairs {
             pair.files.clear();
@@ -290,7 +296,11 @@ impl Mirror {
         );
         let copied = self.with_mark(|this, mark| match due {
             Some(due) => {
-                this.find_logs(Some(&due))?;
+                let blocked = this.find_logs(Some(&due))?;
+                if due.values().any(|has_files| *has_files) {
+                    let fates = this.find_fates(&blocked)?;
+                    this.repeat_removals(fates, blocked)?;
+                }
                 this.copy(Some(&due), mark, go_on)
             }
             None => this.copy_all(mark, go_on),
@@ -316,9 +326,16 @@ impl Mirror {
         mark: &mut UnfinishedMark,
         go_on: &mut GoOn<'_>,
     ) -> Result<ControlFlow<()>> {
-        self.find_logs(None)?;
-        if self.only_in_copy.is_none() {
+        let blocked = self.find_logs(None)?;
+        let is_first = !mem::replace(&mut self.is_surveyed, true);
+        if is_first {
             self.survey_destination();
+        }
+        let fates = self.find_fates(&blocked)?;
+        if let Some((from, to)) = blocked.values().next().filter(|_| !self.is_related) {
+            return Err(checks::differs(from, to, OTHER_STREAM));
+        } else if is_first {
+            self.warn_if_unrelated();
         }
         if let Some(own) = self.pairs.get_mut(&None).filter(|it| it.target.is_some()) {
             // Lock the copy, now that all its logs have passed their checks.
@@ -332,6 +349,10 @@ impl Mirror {
                     let _ = (!error.kind().leaves_outcome_unknown()).then(|| mark.remove());
                 })?;
             }
+        }
+        self.repeat_removals(fates, blocked)?;
+        if self.update_kept(mark, go_on)?.is_break() {
+            return Ok(ControlFlow::Break(()));
         }
         self.copy(None, mark, go_on)
     }
@@ -391,37 +412,9 @@ impl Mirror {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Returns the names of the streams that only the copy has.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the copy's streams cannot be listed.
-    pub fn left_over(&self) -> Result<Vec<String>> {
-        Ok(self.left_over_streams()?.into_keys().collect())
-    }
-
-    /// Like [`Mirror::left_over`], and also returns whether each stream is a fork.
-    fn left_over_streams(&self) -> Result<BTreeMap<String, bool>> {
-        let entries = ServerDirectory(&self.to).scan()?;
-        let streams = Config::all(entries.into_iter().map(|it| it.home).collect())?
-            .into_iter()
-            .map(|(it, _)| ((it.name, it.id), it.fork.is_some()));
-        let is_skipped = |name| {
-            home_of(&self.from, name).is_ok_and(|it| self.skipped.contains_key(&it.to_string()))
-        };
-        let streams = Vec::from_iter(streams);
-        let alone = streams.iter().filter(|(it, _)| {
-            !self.pairs.contains_key(&Some(it.clone()))
-                && !self.erased.contains_key(&it.1)
-                && !is_skipped(&it.0)
-        });
-        Ok(alone
-            .map(|((name, _), is_fork)| (name.clone(), *is_fork))
-            .collect())
-    }
-
-    /// Checks new logs and forgets removed ones. Considers the logs in `due`, or all logs if that is `None`.
-    fn find_logs(&mut self, due: Option<&Due>) -> Result<()> {
+    /// Checks new logs and forgets removed ones. Considers the logs in `due`, or all logs if that is `None`. Returns the new
+    /// streams whose names belong to other streams in the copy.
+    fn find_logs(&mut self, due: Option<&Due>) -> Result<Unpaired> {
         let mut found = BTreeMap::from([(None, (self.from.clone(), self.to.clone()))]);
         let mut homes = match due {
             Some(due) => changes::reconfigured_streams(due, &self.from),
@@ -441,47 +434,42 @@ impl Mirror {
             found.remove(*stream).is_none()
                 && due.is_none_or(|it| it.get(&pair.name) == Some(&true))
         });
-        let gone = gone.filter_map(|it| it.0.clone()).collect();
-        self.note_gone(&gone)?;
-        for stream in gone {
-            let name = stream.0.clone();
+        for stream in Vec::from_iter(gone.filter_map(|it| it.0.clone())) {
             if let Some(pair) = self.pairs.remove(&Some(stream))
-                && pair.target.is_some()
-                && let Some(names) = &mut self.only_in_copy
+                && let Ok(Some(config)) = Config::read(&pair.to)
             {
-                let is_fork = !matches!(Config::read(&pair.to), Ok(Some(it)) if it.fork.is_none());
-                names.insert(name, is_fork);
+                self.note_left_over(config, pair.to).was_mirrored = true;
             }
         }
-        for (stream, (from, to)) in found {
-            if let Some((name, id)) = &stream
-                && (self.removed.contains_key(name) || !self.erased.is_empty())
-                && let Some(old) = stored_id(&to)?.filter(|old| old != id)
-                && (self.removed.get(name) == Some(&old) || self.erased.contains_key(&old))
-            {
-                to.backend.discard(old)?;
-            }
-            if let (Some((name, _)), Some(names)) = (&stream, &mut self.only_in_copy) {
-                names.remove(name);
-            }
-            let id = stream.as_ref().map(|(_, id)| *id);
-            let modified = modified(&from);
-            let opened = Pair::open(from.clone(), to, id, &self.options);
-            let was_lost = stream.as_ref().is_some_and(|it| self.lost.contains(&it.0));
+        self.open_pairs(found)
+    }
+
+    /// Checks these logs and begins to mirror them. Returns those whose names belong to other streams in the copy.
+    fn open_pairs(&mut self, logs: Unpaired) -> Result<Unpaired> {
+        let mut blocked = Unpaired::new();
+        for (stream, (from, to)) in logs {
+            let (id, modified) = (stream.as_ref().map(|(_, id)| *id), modified(&from));
+            let opened = Pair::open(from.clone(), to.clone(), id, &self.options);
             match unless_removed(opened, &from, id) {
-                // A new stream has taken the name. That must not stop the others.
-                Err(error) if error.kind() == ErrorKind::Conflict && was_lost => {
-                    self.skipped.insert(from.to_string(), error);
+                Err(error) if error.kind() == ErrorKind::Conflict && id.is_some() => {
+                    let other = Config::read(&to)?.filter(|it| Some(it.id) != id);
+                    self.note_left_over(other.ok_or(error)?, to.clone());
+                    blocked.insert(stream, (from, to));
                 }
                 Err(error) if error.kind() == ErrorKind::Corrupt && id.and(modified).is_some() => {
                     self.damaged_since.insert(from.to_string(), modified);
                     self.skipped.insert(from.to_string(), error);
                 }
-                opened => self.pairs.extend(opened?.map(|pair| (stream, pair))),
+                opened => {
+                    if let Some(pair) = opened? {
+                        self.only_in_copy.remove(&to.to_string());
+                        self.pairs.insert(stream, pair);
+                    }
+                }
             }
         }
         self.progress.logs = self.pairs.len() as u64;
-        Ok(())
+        Ok(blocked)
     }
 
     /// Leaves out the directories that were copied by hand, because the server does not serve them.
@@ -565,7 +553,6 @@ impl Pair {
             lag: 0,
             keys: LiveKeys::default(),
             warnings: BTreeSet::new(),
-            has_redactions: false,
             files: BTreeMap::new(),
             lowest: Offset(0),
             summary: None,
@@ -575,7 +562,7 @@ impl Pair {
         };
         let exists = match (id, pair.to.backend.path()) {
             (Some(id), _) => match stored_id(&pair.to)? {
-                Some(copy) if copy != id => return Err(pair.differs("it holds a different stream")),
+                Some(copy) if copy != id => return Err(pair.differs(OTHER_STREAM)),
                 copy => copy.is_some(),
             },
             (None, Some(directory)) if !directory.exists() => false,
@@ -908,8 +895,13 @@ impl Pair {
         let mut changed = Vec::new();
         // Put `stream.json` last: on NATS, writing it makes the stream visible.
         let files = files::with(files::COPIED).rev();
+        // A removed stream's configuration does not say that it is deleted, but its copy's must.
+        let home = self.from.clone();
+        let is_removed = Entry { home }.removed().is_some();
         let files = files.filter(|it| {
-            it.name != summary::FILE && !(it.is(files::OF_SERVER) && self.id.is_some())
+            it.name != summary::FILE
+                && !(it.is(files::OF_SERVER) && self.id.is_some())
+                && !(it.name == CONFIG_FILE && is_removed)
         });
         for file in files.map(|it| it.name) {
             let content = match self.from.backend.read(file)? {

@@ -13,7 +13,7 @@ use clap::{ArgGroup, Args};
 use proglog_host::{EngineKind, ErrorKind, Home, Mirrored, metadata::stray_warnings};
 
 use crate::cli::{
-    failure::{Done, Failure, exit_code},
+    failure::{Done, Failure, exit, exit_code},
     options::SizeArgs,
     output::{note, print_result},
     signals::Stopped,
@@ -32,8 +32,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// where the copy ends. Until it has caught up once, all other commands and the server refuse the copy. While it copies,
 /// it prints its progress and lag on standard error every two seconds.
 ///
-/// Records and streams that are removed from the original after they were copied stay in the copy. Redactions are
-/// repeated there, except on NATS and in the copies of deleted streams; the command warns of both.
+/// A stream whose deletion the original has recorded is deleted in the copy too, and erased there once the original has
+/// erased it. The copy keeps the streams that the original has lost, and the old records that the original has removed.
+/// Redactions are repeated, except on NATS and in streams that only the copy has; the command warns of both.
 /// If the copy is not a prefix of the original, the exit code is 6.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("direction").required(true)), after_help = "\
@@ -131,7 +132,9 @@ impl Mirror {
             &describe(mirror.progress(), left_out.get(), warned.get()),
         )?;
         let interrupted = stopped.exit().filter(|_| !self.follow);
-        Ok(interrupted.unwrap_or(exit_code(left_out.get() > 0)))
+        let differs = mirror.skipped().any(|it| it.kind() == ErrorKind::Conflict);
+        let failed = interrupted.or(differs.then(|| exit::CONFLICT.into()));
+        Ok(failed.unwrap_or(exit_code(left_out.get() > 0)))
     }
 
     fn open(&self) -> Result<proglog_host::Mirror, Failure> {

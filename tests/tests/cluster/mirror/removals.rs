@@ -18,6 +18,8 @@ use crate::{
 on_each_store!(plain:
     an_unrelated_log_is_left_as_it_is,
     a_refused_copy_stays_usable,
+    a_deletion_is_repeated_and_can_be_undone_until_the_erasure,
+    a_stream_that_is_deleted_in_a_cluster_is_erased_in_the_copy,
     a_summary_that_a_removal_has_withdrawn_leaves_the_copy,
     removed_records_are_skipped_with_a_warning_if_they_may_have_deleted_a_key,
     a_key_whose_tombstone_was_compacted_is_removed_or_reported,
@@ -101,11 +103,58 @@ fn a_refused_copy_stays_usable(store: &dyn Store) {
     run().unwrap();
     server.ok("POST /v1/stream/a", "3");
     summarize(&server, "a");
-    server.ok("DELETE /v1/stream/b", "");
-    server.ok("PUT /v1/stream/b", "");
+    let diverged = Log::open(copy.path().join("streams/b"), Options::new()).unwrap();
+    diverged.append("1").unwrap();
+    diverged.close().unwrap();
     assert_eq!(run(), Err(ErrorKind::Conflict));
     local(copy.path()).check_finished().unwrap();
     assert_eq!(values(&local(&copy.path().join("streams/a"))), "12");
+}
+
+fn a_deletion_is_repeated_and_can_be_undone_until_the_erasure(store: &dyn Store) {
+    let root = tempdir().unwrap();
+    let server = serve_directory(root.path());
+    let run = || succeeds(mirror(store, root.path(), "--to", "shop"));
+    let copied = |name: &str| store.home(&format!("shop/streams/{name}"));
+    let names = ["deleted", "erased", "reused", "undeleted"];
+    for name in names {
+        server.ok(&format!("PUT /v1/stream/{name}"), "1");
+    }
+    run();
+    for name in names {
+        server.ok(&format!("DELETE /v1/stream/{name}"), "");
+    }
+    server.ok("PUT /v1/stream/reused", "2");
+    assert_eq!(run(), "mirrored 1 record of 2 logs; up to date\n");
+    assert_eq!(names.map(|it| values(&copied(it))), ["1", "1", "2", "1"]);
+    server.ok("DELETE /v1/removed/erased", "");
+    server.ok("POST /v1/removed/undeleted", "");
+    assert_eq!(run(), "mirrored 0 records of 3 logs; up to date\n");
+    assert!(copied("erased").open(Mode::Read, Options::new()).is_err());
+    let moved = serve(store, "--dir shop");
+    let is_served = |name| moved.status(&format!("GET /v1/stream/{name}")) == 200;
+    assert_eq!(names.map(is_served), [false, false, true, true]);
+    assert_eq!(moved.ask("PUT /v1/stream/deleted", &[], "").0, 201);
+}
+
+fn a_stream_that_is_deleted_in_a_cluster_is_erased_in_the_copy(store: &dyn Store) {
+    let (server, copy) = (serve(store, "--dir shop"), tempdir().unwrap());
+    let run = || succeeds(mirror(store, copy.path(), "--from", "shop"));
+    server.ok("PUT /v1/stream/deleted", "1");
+    server.ask("PUT /v1/stream/expiring", &[("stream-ttl", "9000")], "1");
+    server.ok("PUT /v1/stream/reused", "1");
+    run();
+    for name in ["deleted", "expiring", "reused"] {
+        server.ok(&format!("DELETE /v1/stream/{name}"), "");
+    }
+    server.ok("PUT /v1/stream/reused", "2");
+    server.ok("DELETE /v1/stream/reused", "");
+    server.ok("PUT /v1/stream/reused", "3");
+    // On NATS, a server stores its latest removals when it stops.
+    server.stop();
+    assert_eq!(run(), "mirrored 1 record of 2 logs; up to date\n");
+    assert_eq!(values(&local(&copy.path().join("streams/reused"))), "3");
+    assert_eq!(copy.path().join("streams").read_dir().unwrap().count(), 1);
 }
 
 fn a_summary_that_a_removal_has_withdrawn_leaves_the_copy(store: &dyn Store) {
@@ -226,7 +275,7 @@ fn a_key_that_has_aged_out_stays_in_the_copy() {
 }
 
 #[test]
-fn a_copy_with_a_deleted_fork_is_not_up_to_date() {
+fn a_redaction_reaches_the_copy_of_a_deleted_fork() {
     let (postgres, root) = (Postgres::shared(), tempdir().unwrap());
     let server = serve_directory(root.path());
     server.ok("PUT /v1/stream/s", "[1,2]");
@@ -237,15 +286,8 @@ fn a_copy_with_a_deleted_fork_is_not_up_to_date() {
     server.ok("DELETE /v1/stream/f", "");
     server.ok("DELETE /v1/records/s?offset=0", "");
     catch_up(&mut running).unwrap();
-    assert!(running.warnings()[0].contains("redactions do not reach"));
-    drop(running);
-    let run = || succeeds(mirror(&postgres, root.path(), "--to", "shop"));
-    assert_eq!(
-        run(),
-        "mirrored 0 records of 2 logs; caught up, with 1 warning\n"
-    );
-    succeeds(postgres.on_engine("delete shop/streams/f"));
-    assert_eq!(run(), "mirrored 0 records of 2 logs; up to date\n");
+    assert!(running.warnings().is_empty());
+    assert_eq!(values(&postgres.home("shop/streams/f")), "2");
 }
 
 #[test]
@@ -315,19 +357,43 @@ fn a_log_that_has_only_gaps_in_common_with_the_original_is_refused() {
 }
 
 #[test]
-fn a_copy_with_a_leftover_stream_is_up_to_date() {
+fn a_stream_that_a_restore_has_lost_stays_in_the_copy_and_stops_no_other() {
     let (postgres, root) = (Postgres::shared(), tempdir().unwrap());
-    let server = serve_directory(root.path());
-    let words = format!(
-        "mirror {} --to {}",
-        root.path().display(),
-        postgres.url_of("shop")
-    );
+    let [data, backup] = ["data", "backup"].map(|it| root.path().join(it));
+    let run = || mirror(&postgres, &data, "--to", "shop");
+    let server = serve_directory(&data);
+    server.ok("PUT /v1/stream/old", "1");
+    let [from, to] = [data.display(), backup.display()];
+    succeeds(postgres.proglog(&format!("snapshot {from} {to}")));
+    server.ok("PUT /v1/stream/lost", "2");
+    server.stop();
+    succeeds(run());
+    succeeds(postgres.proglog(&format!("restore {to} --dir {from}")));
+    assert!(succeeds(run()).ends_with("logs; caught up, with 1 warning\n"));
+    let server = serve_directory(&data);
+    server.ok("PUT /v1/stream/lost", "3");
+    server.ok("DELETE /v1/stream/lost", "");
+    server.ok("DELETE /v1/removed/lost", "");
+    server.ok("PUT /v1/stream/lost", "4");
+    server.ok("POST /v1/stream/old", "5");
+    assert_eq!(run().output().unwrap().status.code(), Some(6));
+    let copied = ["old", "lost"].map(|it| values(&postgres.home(&format!("shop/streams/{it}"))));
+    assert_eq!(copied, ["15", "2"]);
+}
+
+#[test]
+fn a_deletion_erases_no_stream_of_another_server() {
+    let (postgres, other) = (Postgres::shared(), tempdir().unwrap());
+    let server = serve_directory(other.path());
     server.ok("PUT /v1/stream/s", "1");
-    assert!(succeeds(postgres.proglog(&words)).ends_with("; up to date\n"));
+    server.stop();
+    let server = serve(&postgres, "--dir shop");
+    server.ok("PUT /v1/stream/s", "2");
     server.ok("DELETE /v1/stream/s", "");
-    let said = succeeds(postgres.proglog(&words));
-    assert!(said.contains("; up to date; caught up, with"), "{said}");
+    server.ok("PUT /v1/stream/own", "3");
+    let mut mirror = Mirror::new(postgres.home("shop"), local(other.path()), Options::new());
+    (0..2).for_each(|_| catch_up(&mut mirror).unwrap());
+    assert_eq!(values(&local(&other.path().join("streams/s"))), "1");
 }
 
 #[test]

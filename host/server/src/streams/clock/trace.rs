@@ -65,6 +65,12 @@ impl Trace {
         self.removals.iter().any(|it| it.0 == name && it.1 >= life)
     }
 
+    /// Returns whether a stream of this name was removed in exactly this life.
+    pub(in crate::streams) fn has_exactly(&self, name: &str, life: Life) -> bool {
+        let name = hash(name);
+        self.removals.iter().any(|it| it.0 == name && it.1 == life)
+    }
+
     /// Takes the name out of the removals that a stream has outlasted, so that they do not explain its loss.
     pub(in crate::streams) fn note_return(&mut self, name: &str, life: Life) {
         let name = hash(name);

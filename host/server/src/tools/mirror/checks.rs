@@ -5,11 +5,11 @@
 use proglog::{Frames, Offset};
 
 use super::{
-    Pair, stored_id,
+    OTHER_STREAM, Pair, stored_id,
     warnings::{INCOMPLETE, UNRELATED},
 };
 use crate::{
-    Error, ErrorKind, Result,
+    Error, ErrorKind, Home, Result,
     copy::{joined, read_portion},
     log::intact::past_gaps,
 };
@@ -35,7 +35,7 @@ impl Pair {
     pub(super) fn check_top_level(&mut self) -> Result<()> {
         let (original, copy) = (stored_id(&self.from)?, stored_id(&self.to)?);
         match original.zip(copy) {
-            Some(_) if original != copy => return Err(self.differs("it holds a different stream")),
+            Some(_) if original != copy => return Err(self.differs(OTHER_STREAM)),
             both => self.is_related |= both.is_some(),
         }
         self.check_is_copy()?;
@@ -87,10 +87,13 @@ impl Pair {
     }
 
     pub(super) fn differs(&self, why: &str) -> Error {
-        let (from, to) = (&self.from, &self.to);
-        let message = format!(
-            "{to} cannot be continued as a copy of {from}: {why}; mirror to a new name or directory"
-        );
-        Error::new(ErrorKind::Conflict, message)
+        differs(&self.from, &self.to, why)
     }
+}
+
+pub(super) fn differs(from: &Home, to: &Home, why: &str) -> Error {
+    let message = format!(
+        "{to} cannot be continued as a copy of {from}: {why}; mirror to a new name or directory"
+    );
+    Error::new(ErrorKind::Conflict, message)
 }

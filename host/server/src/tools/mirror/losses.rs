@@ -1,31 +1,14 @@
-//! Keeps the copy of a summary or a stream that has vanished from the original's directory.
+//! Keeps the copy of a summary that has vanished from the original's directory.
 
-use std::{collections::BTreeMap, mem};
+use std::mem;
 
-use proglog_engine::numbers::StreamId;
 use serde_json::Value;
 
-use super::{ChangedFiles, Mirror, Pair};
+use super::{ChangedFiles, Pair};
 use crate::{
     Result,
     metadata::{checkpoint, summary},
-    streams::standalone::catalog::find_vanished,
 };
-
-impl Mirror {
-    /// Notes each stream that is `gone` from the original as lost, if its catalog says so, or else as removed.
-    pub(super) fn note_gone(&mut self, gone: &BTreeMap<String, StreamId>) -> Result<()> {
-        if gone.is_empty() {
-            return Ok(());
-        }
-        let vanished = find_vanished(&self.from, gone)?;
-        let removed = gone.iter().filter(|it| !vanished.contains(it.0));
-        self.removed
-            .extend(removed.map(|(name, id)| (name.clone(), *id)));
-        self.lost.extend(vanished);
-        Ok(())
-    }
-}
 
 impl Pair {
     /// Takes the summary's removal out of `files`, unless the original's bounds or a new revision explain it.

@@ -68,7 +68,6 @@ impl Pair {
             let first = segment.base.max(lowest).max(source.lowest_offset()?);
             ranges.extend(find_redacted(source, first..segment.next.min(end))?);
         }
-        self.has_redactions |= !ranges.is_empty();
         let offsets = ranges
             .into_iter()
             .flat_map(|(first, last)| first.max(lowest.0)..last.saturating_add(1).min(end.0));

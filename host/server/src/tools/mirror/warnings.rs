@@ -1,6 +1,6 @@
 //! Reports why a copy that has all the original's records may still not be up to date.
 
-use super::{Mirror, Pair};
+use super::{Mirror, Pair, removals::LeftOver};
 
 pub(super) const MISSED_DELETIONS: &str = "may have keys that the original has deleted, because records were removed before \
     they were copied; later runs will not repeat this warning; for an exact copy, mirror to a new name or directory";
@@ -9,54 +9,51 @@ pub(super) const INCOMPLETE: &str = "lacks records that the original has, and th
     copy, mirror to a new name or directory";
 pub(super) const UNRELATED: &str = "was not new, and had no record or stream in common with the original; check that it \
     is the right destination";
-const LEFT_OVER: &str = "has streams that the original lacks, and redactions do not reach them; delete them if they are \
-    not needed";
+const LEFT_OVER: &str = "has streams that the original has lost, or has removed without a record of it; erasures and \
+    redactions do not reach them, so delete them if they are not needed";
 
 impl Mirror {
     /// Returns the reasons why the copy may differ from the original: deleted keys, streams that redactions no longer
     /// reach, another log's records, or records that were removed from the copy. None of them stops the mirror.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let has_left_over = self.only_in_copy.as_ref().is_some_and(|it| !it.is_empty());
         let of_logs = self
-            .pairs
-            .values()
+            .all_pairs()
             .flat_map(|pair| pair.warnings.iter().map(|it| (&pair.to, *it)));
-        let all = of_logs.chain(has_left_over.then_some((&self.to, LEFT_OVER)));
+        let all = of_logs.chain(self.has_left_over().then_some((&self.to, LEFT_OVER)));
         all.map(|(copy, warning)| format!("{copy} {warning}"))
             .collect()
     }
 
-    /// Returns whether a [warning](Mirror::warnings) is about deleted keys or redacted records that the copy may keep.
+    /// Returns whether a [warning](Mirror::warnings) is about deleted streams, deleted keys or redacted records that the copy may keep.
     #[doc(hidden)]
     #[must_use]
     pub fn may_keep_removed_data(&self) -> bool {
-        let mut warnings = self.pairs.values().flat_map(|it| &it.warnings);
-        let has_left_over_fork = self
-            .only_in_copy
-            .iter()
-            .flatten()
-            .any(|(_, is_fork)| *is_fork);
-        warnings.any(|it| [MISSED_DELETIONS, UNREDACTED].contains(it))
-            || has_left_over_fork && self.pairs.values().any(|it| it.has_redactions)
+        let mut warnings = self.all_pairs().flat_map(|it| &it.warnings);
+        warnings.any(|it| [MISSED_DELETIONS, UNREDACTED].contains(it)) || self.has_left_over()
     }
 
-    /// Notes what only the destination has. Call this before copying, which gives both sides something in common.
-    pub(super) fn survey_destination(&mut self) {
-        let exists = self.pairs.values().any(|it| it.target.is_some());
-        // An unreadable stream in the copy must not stop the others. Callers of `left_over` get the error.
-        let names = exists
-            .then(|| self.left_over_streams().ok())
-            .flatten()
-            .unwrap_or_default();
-        let is_shared = |it: &Pair| it.is_related && !it.is_new();
+    pub(super) fn may_be_unrelated(&self) -> bool {
+        (self.pairs.get(&None)).is_some_and(|it| it.warnings.contains(UNRELATED))
+    }
+
+    fn has_left_over(&self) -> bool {
+        self.only_in_copy.values().any(LeftOver::is_abandoned)
+    }
+
+    fn all_pairs(&self) -> impl Iterator<Item = &Pair> {
+        let kept = self.only_in_copy.values().filter_map(|it| it.kept.as_ref());
+        self.pairs.values().chain(kept)
+    }
+
+    /// Warns if the destination has records or streams, but nothing shows that it is a copy of the original.
+    pub(super) fn warn_if_unrelated(&mut self) {
         if !self.has_caught_up
-            && !self.pairs.values().any(is_shared)
+            && !self.is_related
             && let Some(own) = self.pairs.get_mut(&None)
-            && (!own.is_related || !names.is_empty())
+            && (!own.is_related || !self.only_in_copy.is_empty())
         {
             own.warnings.insert(UNRELATED);
         }
-        self.only_in_copy = Some(names);
     }
 }

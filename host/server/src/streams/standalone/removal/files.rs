@@ -101,6 +101,25 @@ impl RemovedFiles {
         Ok(files)
     }
 
+    /// Durably removes a stream from a mirror's copy of a `server`. If `is_kept`, a directory keeps its files, so that it can
+    /// be brought back.
+    pub(crate) fn remove_copy(
+        server: &Home,
+        home: &Home,
+        config: &Config,
+        is_kept: bool,
+    ) -> Result<()> {
+        let (files, now_ms) = (
+            Self::new(server.clone()),
+            proglog::Clock::default().now_ms(),
+        );
+        files.add(home, Some(config), now_ms.unwrap_or_default())?;
+        files.sync()?;
+        (lock(&files.leftovers).values()).try_for_each(|it| it.home.backend.delete())?;
+        files.delete_while(0, |_| !is_kept, || ())?;
+        files.sync()
+    }
+
     pub(in crate::streams) fn count(&self) -> usize {
         lock(&self.kept).len() + lock(&self.leftovers).len()
     }
