@@ -14,7 +14,7 @@ use crate::{ErrorKind, ServerError};
 const MESSAGE_BYTES_MAX: usize = 8 << 10;
 
 impl ServerError {
-    pub(super) fn status_and_kind(&self) -> (u16, &'static str) {
+    pub(crate) fn status_and_kind(&self) -> (u16, &'static str) {
         match self {
             Self::Log(error) | Self::NoSuchRecord { error, .. } | Self::Damaged { error, .. } => {
                 (status_of(error.kind()), kind_name(error.kind()))

@@ -317,11 +317,7 @@ impl DirectStreams {
             keeps_state,
             ends: None,
         };
-        let redacted = runtime.block_on(self.streams.redact(stream, offset, terms, None));
-        plain(redacted).map_err(|error| match error.kind() {
-            ErrorKind::Refused if keeps_state => Error::new(ErrorKind::Conflict, error.to_string()),
-            _ => error,
-        })
+        plain(runtime.block_on(self.streams.redact(stream, offset, terms, None)))
     }
 
     /// Like [`Engine::adopt_effects`].
@@ -395,6 +391,7 @@ fn plain<T>(outcome: Outcome<T>) -> Result<T> {
                 return Error::new(ErrorKind::NotFound, message);
             }
             ServerError::Deleted => ErrorKind::NotFound,
+            _ if error.status_and_kind() == (409, "conflict") => ErrorKind::Conflict,
             ServerError::Invalid(_) => ErrorKind::InvalidArgument,
             ServerError::UnknownOffset { .. } => ErrorKind::OffsetOutOfRange,
             ServerError::Busy | ServerError::Leaving(_) | ServerError::Bug => {
