@@ -97,6 +97,62 @@ test("a replica does not use the token of another user's open replica", async ()
   assert.deepEqual(replica.shown, []);
 });
 
+test("a visitor who is logged out reads no copy, but an expired token and a device's token do", async () => {
+  const ann = await ISSUERS.jwt("ann");
+  const first = await open("out/note", "out", { token: ann });
+  await first.append("of ann");
+  await first.settled();
+  await first.close();
+  for (const result of [undefined, null, "", '{"error":"not logged in"}', "<html>\n</html>"]) {
+    await assert.rejects(open("out/note", "out", { token: () => /** @type {any} */ (result) }), FOREIGN);
+  }
+  const claims = JSON.parse(`${Buffer.from(`${ann.split(".")[1]}`, "base64url")}`);
+  const expired = ann.replace(/\..*\./, `.${Buffer.from(JSON.stringify({ ...claims, exp: 1 })).toString("base64url")}.`);
+  for (const token of [expired, undefined]) assert.deepEqual((await open("out/note", "out", { token })).shown, ["of ann"]);
+  await openDevice("out", { token: (url) => (url === urlOf("out/") ? ann : undefined), keep: urlOf("out/") });
+  assert.deepEqual((await open("out/note", "out", { token: undefined })).shown, ["of ann"]);
+});
+
+test("a user keeps her copy when another token of the backend issues hers", async () => {
+  const first = await open("moved", "moved", { token: await ISSUERS.jwt("ann"), online: false });
+  await first.append("pending");
+  await first.close();
+  const headers = { authorization: `Bearer ${await ISSUERS.opaque("backend2")}` };
+  const { token } = await ask("POST", "tokens", { user: "ann", admin: ["*"] }, headers);
+  await (await open("moved", "moved", { token })).settled();
+  assert.deepEqual(await messages("moved"), ["pending"]);
+});
+
+test("a replica without a token stays open beside another user's, and does not send with that token", async () => {
+  const ofAnn = await open("lent/ann", "lent", { token: await ISSUERS.jwt("ann") });
+  const replica = await open("lent/note", "lent", { token: undefined });
+  await replica.append("confirmed");
+  await replica.settled();
+  await ofAnn.close();
+  replica.disconnect();
+  await replica.append("pending");
+  await (await open("lent/bob", "lent", { token: await ISSUERS.jwt("bob") })).settled();
+  replica.connect();
+  await until(() => /401/.test(`${replica.status.error}`));
+  assert.deepEqual([replica.shown, await messages("lent/note")], [["confirmed", "pending?"], ["confirmed"]]);
+});
+
+test("replicas that wait for `token` share one call, and block no append", async () => {
+  const [ann, names] = [await ISSUERS.jwt("ann"), ["slow/a", "slow/b", "slow/c"]];
+  const [first, ...others] = await Promise.all(names.map((name) => open(name, "slow", { token: ann })));
+  for (const replica of [first, ...others]) await replica?.append("one"), await replica?.settled();
+  await Promise.all(others.map((replica) => replica.close()));
+  /** @type {((token: string) => void)[]} */
+  const calls = [];
+  const token = () => new Promise((/** @type {(token: string) => void} */ give) => calls.push(give));
+  const opening = Promise.all(names.map((name) => open(name, "slow", { token })));
+  await until(() => calls.length > 0);
+  await first?.append("two");
+  calls[0]?.(ann);
+  for (const replica of await opening) await replica.settled();
+  assert.equal(calls.length, 1);
+});
+
 test("a token that the server rejects owns no copy", async () => {
   const wrong = await open("wrong", "wrong", { token: "a-token-of-another-server" });
   await wrong.append("pending");

@@ -378,7 +378,9 @@ export class ReplicaBase {
     };
     client.listeners.set(wish.id, listener);
     try {
-      await this.#ask("attach", { ...wish }, "create");
+      // The hub may wait for `token`, so do not hold up the later calls of a replica that is open already.
+      const { attached } = await this.#queue.change(async (call) => ({ attached: call("attach", this.#target, { ...wish }, "create") }));
+      await attached;
       if (former) await this.#rescue(former, isOnline);
     } catch (error) {
       await this.close();

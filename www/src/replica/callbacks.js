@@ -2,13 +2,26 @@
 
 import { asList, summaryOf } from "./entries.js";
 import { encode } from "./records.js";
+import { PATIENCE_MS } from "./tokens.js";
 
 /** @typedef {import("./options.js").Options} Options */
 
+/** The running call of each `token` function. @type {WeakMap<object, { result: Promise<string | undefined>, startMs: number }>} */
+const running = new WeakMap();
+
 /** @param {Options["token"]} token */
 export async function tokenOf(token) {
-  const result = await (typeof token === "function" ? token() : token);
+  const result = (await (typeof token === "function" ? shareCall(token) : token)) ?? undefined;
   if (result !== undefined && typeof result !== "string") throw new Error("it must return a string");
+  return result;
+}
+
+/** Calls a function, unless a recent call is still running. @param {() => string | undefined | Promise<string | undefined>} token */
+function shareCall(token) {
+  const [last, startMs] = [running.get(token), performance.now()];
+  if (last && startMs - last.startMs < PATIENCE_MS) return last.result;
+  const result = Promise.resolve(token()).finally(() => running.delete(token));
+  running.set(token, { result, startMs });
   return result;
 }
 

@@ -249,8 +249,9 @@ export class Hub {
     const isDisconnecting = !cause && handle.isHeld && !known?.isHeld;
     if (owners && asked && session.url && (cause === "create" || isDisconnecting)) {
       const admitted = owners.open({ name: session.name, url: session.url }, asked, isThere, Boolean(handle.isHeld));
-      if (cause) await admitted;
-      else admitted.catch(() => {});
+      const text = cause ? await admitted : void admitted.catch(() => {});
+      if (!isThere()) throw removedError();
+      if (text && !handle.isHeld && !session.online) session.admitted = [text];
     }
     session.sharing.mayBegin ||= Boolean((handle.isDownload || cause === "create") && this.#catalogue.entries.get(session.name)?.isBehind);
     session.mayCreate ||= cause === "create" || session.sharing.mayBegin;

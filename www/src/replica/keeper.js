@@ -101,7 +101,7 @@ export class Keeper {
 
   /** @returns {Signer} */
   #newSigner() {
-    const check = (/** @type {string} */ text) => this.#hub.owners?.check(this, text, this.#ended.signal, () => this.#hub.refuse(this));
+    const check = (/** @type {string} */ text) => this.#hub.owners?.check(this, text, this.#ended.signal, () => this.#hub.refuse(this)) ?? text;
     return new Signer(new Source(), () => this.#hub.givers(this), () => [], check);
   }
 

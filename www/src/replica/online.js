@@ -55,8 +55,12 @@ export class Online {
     this.#path = STREAM_PATH.exec(new URL(url).pathname)?.[2] ?? "";
     this.#link = link;
     const borrowed = () => [...link.sessions].flatMap((other) => other.givers("token"));
-    const check = (/** @type {string} */ text) => owners?.check({ name: session.name, url }, text, this.#stop.signal, () => session.dismiss(FOREIGN));
-    this.#signer = new Signer(owners ? new Source() : link.shared, () => session.givers("token"), borrowed, check);
+    const refuse = () => session.dismiss(FOREIGN);
+    const check = (/** @type {string} */ text, /** @type {boolean} */ isBorrowed) =>
+      owners?.check({ name: session.name, url }, text, this.#stop.signal, isBorrowed ? undefined : refuse) ?? text;
+    const admitted = session.admitted.splice(0).filter(() => !session.source.token);
+    const givers = () => session.givers("token").map((give) => async () => admitted.pop() ?? give());
+    this.#signer = new Signer(owners ? session.source : link.shared, givers, borrowed, check);
     this.#push = new Deadline(() => session.report());
     this.#pull = new Deadline(() => session.report());
     this.syncing = new Syncing(session.copy, () => {
@@ -113,7 +117,7 @@ export class Online {
     this.#leave();
     for (const deadline of [this.#push, this.#pull]) deadline.await(undefined);
     link.sessions.delete(this.#session);
-    if (link.sessions.size === 0) link.shared = new Source();
+    if (link.sessions.size === 0) [link.shared, this.#session.source] = [new Source(), new Source()];
   }
 
   /**

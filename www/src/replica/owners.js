@@ -23,7 +23,7 @@ const SECRET = /^[\w.~+/=-]{16,}$/;
 const ANSWERED_MS_MAX = 20_000;
 export const FOREIGN = /** @type {const} */ ({
   kind: "Refused",
-  message: "this device's copy belongs to another user than the token; give each person the option `user`, or call `Replica.removeAll` at logout",
+  message: "this device's copy belongs to another user than the token; log in, give each person the option `user`, or call `Replica.removeAll` at logout",
 });
 
 export class Owners {
@@ -45,39 +45,48 @@ export class Owners {
   }
 
   /**
-   * Checks a tab's token before the tab gets any records. Passes if there is no token, as during an offline start.
+   * Checks a tab's token before the tab gets any records. Passes if the callback fails, as during an offline start.
    *
    * @param {Target} target
    * @param {import("./session.js").Handle} handle has the `token` callback
    * @param {() => boolean} isThere see `#admit`
    * @param {boolean} isHeld whether the replica is disconnected, so that no request will bind it
+   * @returns {Promise<string | undefined>} the token, if the target has an owner
    * @throws {ProglogError} "Refused", or "Unavailable" if only the server can tell whose token it is
    */
   async open(target, handle, isThere, isHeld) {
     await this.#load();
     const isOwned = this.#of(target).length > 0;
-    if (!isOwned && !isHeld) return;
+    if (!isOwned && !isHeld) return undefined;
+    const call = async (/** @type {Target} */ caller) => this.#calls.givers(caller, [handle], () => ({ name: "token" }))[0]?.();
     const admit = async () => {
-      const text = await textFrom(this.#calls.givers(target, [handle], () => ({ name: "token" }))[0]).catch(() => undefined);
-      const isAdmitted = !text || (await this.#admit(target, text, isThere, false).catch(({ message }) => {
+      // A device may have no token for a deleted stream.
+      const prefix = handle.keep?.find(({ name, url }) => name !== target.name && target.url.startsWith(url));
+      const given = await call(target).then((text) => text || (prefix && call(prefix))).catch(() => null);
+      if (given === null) return undefined;
+      const text = await textFrom(async () => given).catch(() => undefined);
+      const isAdmitted = text ? await this.#admit(target, text, isThere, false).catch(({ message }) => {
         throw new ProglogError("Unavailable", `only the server can tell whether this device's copy belongs to the token's user: ${message}`);
-      }));
+      }) : !isOwned;
       if (!isAdmitted) throw new ProglogError(FOREIGN.kind, FOREIGN.message);
+      return text;
     };
-    await (isOwned ? admit() : isLate(within({ signals: [], ms: PATIENCE_MS }, admit)));
+    return isOwned ? admit() : void (await isLate(within({ signals: [], ms: PATIENCE_MS }, admit)));
   }
 
   /**
-   * Checks a token before it is sent.
+   * Checks a token before it is sent, and returns it.
    *
    * @param {Target} target
    * @param {string} text
    * @param {AbortSignal} ended
-   * @param {() => void} refuse closes the target in the tabs, which may have opened it without a token
+   * @param {() => void} [refuse] closes the target in the tabs, which may have opened it without a token. Without it,
+   *   another user's token is only left out
    * @throws {Passing}
    */
   async check(target, text, ended, refuse) {
-    if (await this.#admit(target, text, () => !ended.aborted, true)) return;
+    if (await this.#admit(target, text, () => !ended.aborted, true)) return text;
+    if (!refuse) return undefined;
     if (!ended.aborted) refuse();
     throw Object.assign(new Passing(), FOREIGN);
   }
@@ -94,7 +103,6 @@ export class Owners {
   async #admit(target, text, isThere, isToSend) {
     const [catalogue, user] = [this.#catalogue, userIn(text)];
     const [id] = await Promise.all([nameOf(user ?? `${serverOf(target.url)} ${text}`), this.#load()]);
-    const isCredible = Boolean(user) || SECRET.test(text);
     const isForeign = () => this.#of(target).some((owner) => owner !== this.#resolve(id));
     let error;
     if (!user && !catalogue.entries.get(id + FEED)?.owner && (isToSend || isForeign())) {
@@ -103,10 +111,10 @@ export class Owners {
       await asked.catch((reason) => (error = reason));
     }
     const isNamed = Boolean(user ?? catalogue.entries.get(id + FEED)?.owner);
-    if ((isNamed || isCredible) && isThere() && !isForeign()) await this.#bind(target, id);
-    if (error && (isToSend || isCredible)) throw error;
+    if ((isNamed || SECRET.test(text)) && isThere() && !isForeign()) await this.#bind(target, id);
+    if (error) throw error;
     // A token that the server knows no user for gets nothing from it.
-    return !isForeign() || (!isNamed && (isToSend || !isCredible));
+    return !isForeign() || (!isNamed && isToSend);
   }
 
   async #load() {
@@ -154,8 +162,9 @@ export class Owners {
 }
 
 /**
- * Identifies the user of a JWT as the server does, without checking the signature. A short-lived token that was
- * exchanged for a provider's JWT has that JWT's issuer and subject as its `tenant`.
+ * Identifies the user of a JWT, without checking the signature. A short-lived token that was exchanged for a provider's
+ * JWT has that JWT's issuer and subject as its `tenant`. A name that a backend has chosen is the same person whichever
+ * token the backend has, although the server tells those apart.
  *
  * @param {string} token
  */
@@ -163,7 +172,8 @@ function userIn(token) {
   try {
     const [, claims = ""] = /^[\w-]+\.([\w-]+)\.[\w-]*$/.exec(token) ?? [];
     const { iss, sub = "", tenant } = jsonIn(fromBase64(claims.replace(/-/g, "+").replace(/_/g, "/")));
-    return JSON.stringify([iss === undefined ? tenant : `jwt:${iss} ${sub}`, `${sub}`]);
+    const issuer = iss === undefined ? tenant : `jwt:${iss} ${sub}`;
+    return JSON.stringify([sub && `${issuer}`.startsWith("token:") ? "" : issuer, `${sub}`]);
   } catch {
     return undefined;
   }

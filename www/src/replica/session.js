@@ -8,6 +8,7 @@ import { Online } from "./online.js";
 import { IDLE, SYNC, openOrReplace } from "./open_files.js";
 import { valuesOf } from "./records.js";
 import { Sharing } from "./sharing.js";
+import { Source } from "./tokens.js";
 
 /** @typedef {import("../leader.js").Post} Post */
 
@@ -60,6 +61,10 @@ export const REMOVED = /** @type {const} */ ({ kind: "Closed", message: "the rep
 const RELOADED_MS = 1000;
 
 export class Session {
+  /** Without a `user`: caches this replica's token across reconnections. */
+  source = new Source();
+  /** The token that has just opened the replica, if any, for its first request. @type {string[]} */
+  admitted = [];
   name;
   /** The stream's URL. Undefined for a replica stored by an earlier package version, until the application opens it. */
   url;

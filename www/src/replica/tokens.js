@@ -44,7 +44,7 @@ export class Signer {
    * @param {Source} shared
    * @param {() => Giver[]} givers this replica's `token` callbacks
    * @param {() => Giver[]} borrowed the callbacks of the server's other replicas, used if this replica has none
-   * @param {(text: string) => Promise<void> | undefined} check throws if the token must not be used
+   * @param {(text: string, isBorrowed: boolean) => Promise<string | undefined> | string} check returns the token to use, or throws
    */
   constructor(shared, givers, borrowed, check) {
     this.#source = shared;
@@ -59,8 +59,8 @@ export class Signer {
       const own = this.#givers();
       const givers = own.length > 0 ? own : this.#borrowed();
       try {
-        const text = await textFrom(givers[this.#turn % givers.length]);
-        if (text) await this.#check(text);
+        const given = await textFrom(givers[this.#turn % givers.length]);
+        const text = given && (await this.#check(given, own.length === 0));
         return { text, source, asker: this, hasWorked: false, delays: 0 };
       } catch (error) {
         this.#turn++;
