@@ -881,6 +881,32 @@ describe("without a history", () => {
     assert.equal(storedIn(backend), "a A! d D! e E!");
   });
 
+  test("a page may send only its last message, if the backend has its request", async () => {
+    const backend = new Backend(undefined, new Echo().generate);
+    for (const text of ["a", "b", "c"]) {
+      const tab = backend.open({ messages: plain(backend.stored) }, { follows: false, prepareSendMessagesRequest: ({ messages }) => ({ body: { messages: messages.slice(-1) } }) });
+      await send(backend, tab, text);
+    }
+    assert.deepEqual(backend.asked, [["a"], ["b"], ["c"]]);
+    const response = await backend.answers.write({ ...backend.who, messages: [question("d")], onEnd() {} }, () => assert.fail());
+    assert.match(`${response.status} ${await response.text()}`, /^409 .* the option `request`/);
+  });
+
+  test("a page that returns to a chat with a new transport edits its earlier questions, but erases no turn with old messages", async (t) => {
+    Object.assign(globalThis, { document: new EventTarget() });
+    t.after(() => Reflect.deleteProperty(globalThis, "document"));
+    const backend = new Backend(undefined, new Echo().generate);
+    await send(backend, load(backend), "a");
+    const outdated = load(backend);
+    await send(backend, load(backend), "b");
+    await send(backend, outdated, "c");
+    assert.match(`${outdated.error}`, OUTDATED);
+    const tab = load(backend);
+    await tab.sendMessage({ text: "edited", messageId: `${tab.messages[0]?.id}` });
+    await Promise.all(backend.written);
+    assert.equal(storedIn(backend), "edited EDITED!");
+  });
+
   test("a tab brings back neither a removed message nor a deleted chat", async () => {
     const backend = new Backend(undefined, new Echo().generate);
     const tab = load(backend);

@@ -11,7 +11,7 @@ import { ChatCache } from "./cache.js";
 import { sharedCount } from "./difference.js";
 import { assemble } from "./generate.js";
 import { changeOf, checkMessages, missedTurns, placeOf, takerOf } from "./proposal.js";
-import { OUTDATED, TOO_LARGE, idsIn, requireCurrentSdk, warnOfOldSdk, wishesOf } from "./protocol.js";
+import { ONLY_LAST, OUTDATED, TOO_LARGE, idsIn, requireCurrentSdk, warnOfOldSdk, wishesOf } from "./protocol.js";
 import { Server, unlessDown } from "./server.js";
 import { TIMEOUT_SECONDS } from "./timing.js";
 import { Transcript, stepOf } from "./transcript.js";
@@ -115,7 +115,8 @@ export class Answers {
       if (stored) waitUntil?.(stored);
       return Response.json({ ...grant, url: this.#urlOf(`${turns.prefix}/${taker}`) }, { headers: UNCACHED });
     }
-    if (!messages) return isTooLarge ? new Response(TOO_LARGE, { status: 413 }) : new Response(OUTDATED, { status: 409 });
+    const advice = !this.#history && !options.request && sent.length === 1 ? ONLY_LAST : "";
+    if (!messages) return isTooLarge ? new Response(TOO_LARGE, { status: 413 }) : new Response(OUTDATED + advice, { status: 409 });
 
     const writer = new Writer(turns, grant.url ? turn : undefined);
     const response = wishes.turn ? writer.response({ ...grant, awaitsEnd: !mayBypass }) : Response.json(grant, { headers: UNCACHED });

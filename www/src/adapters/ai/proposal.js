@@ -93,19 +93,22 @@ export function changeOf(chat, sent, version, droppedIds) {
  * @param {import("./protocol.js").Wishes} wishes
  * @param {Set<string>} goneIds
  */
-export function missedTurns(chat, sent, { asked, age }, goneIds) {
+export function missedTurns(chat, sent, { asked, age, count }, goneIds) {
   const turns = [...chat.turns.values()].filter(({ adds }) => adds?.length);
   const known = new Set(turns.flatMap(({ after, adds = [], id }) => [after, ...adds, ...(id ? [id] : [])]));
   const place = sent.findLast((it) => it?.role !== "user" || known.has(it.id));
-  if (!known.has(place?.id)) return [];
+  // Without a place, the page is empty, unless it has left out its earlier messages. Then the app adds those itself.
+  if (!known.has(place?.id) || (!place && Number(count) > sent.length)) return [];
   const ids = new Set([...sent.map((it) => it?.id), ...goneIds]);
   const isEdit = place?.role === "user" && place === sent.at(-1);
   const missed = [];
   for (const turn of turns.reverse()) {
     const { adds: [question = ""] = [], id, end, storedMs } = turn;
     // An edit or a regeneration drops later messages on purpose. The page has those that were stored before it loaded.
-    const isDropped = isEdit && (question === place.id || (!asked && storedMs !== undefined && !(Date.now() - storedMs < Number(age))));
-    if (checksum(turn.turn) === asked || isDropped || (ids.has(question) && (!end?.id || ids.has(`${id}`)))) break;
+    const isDropped = isEdit && (question === place.id || ((!asked || age) && storedMs !== undefined && !(Date.now() - storedMs < Number(age))));
+    // With `age`, another transport of the page has asked. Unless this one edits, its ids show whether it has that turn.
+    const isOwn = checksum(turn.turn) === asked && (isEdit || !age);
+    if (isOwn || isDropped || (ids.has(question) && (!end?.id || ids.has(`${id}`)))) break;
     if (!end?.isFailed) missed.push(turn);
   }
   return missed;

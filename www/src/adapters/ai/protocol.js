@@ -15,7 +15,8 @@ import { ProglogError } from "../../error.js";
  * @property {string | undefined} [unanswered] with a stop: a turn whose request has failed for the page, but may still begin
  * @property {string | undefined} [version] the version of the chat that the page shows
  * @property {string | undefined} [asked] from a page that does not follow the chat: the checksum of its own last turn
- * @property {string | undefined} [age] from such a page that has not asked yet: how many milliseconds ago it began to load
+ * @property {string | undefined} [age] from such a page whose transport has not asked yet: how many milliseconds ago it began to load
+ * @property {string | undefined} [count] from such a page: how many messages it has, even if it sends fewer
  * @property {string | undefined} [follow] asks for the whole chat, and for where to follow it
  * @property {string | undefined} [has] the fingerprint of the messages that the page has loaded; see difference.js
  * @property {string | undefined} [drops] the failed messages that the page has dropped; see {@link dropsOf}
@@ -39,6 +40,9 @@ const DROPS_MAX = 200;
 /** The body of the response with status 409. Users see it. */
 export const OUTDATED = "This chat has changed in another tab or on another device. Check its latest messages, and send yours again.";
 
+/** Follows `OUTDATED` if the backend cannot tell an outdated empty tab from a page that sends only its last message. */
+export const ONLY_LAST = " If the page sends only its last message, give `write` the option `request`, or all of the chat's messages.";
+
 /** The body of the response with status 413. */
 export const TOO_LARGE = "This message is too large. Send a shorter one, or smaller files.";
 
@@ -58,8 +62,8 @@ export function wishesOf(request) {
   // A turn's id becomes a stream's name, so it must be longer than the names of the chat's other streams.
   const turn = find(/; ?turn=([\w-]{16,40})[;,]/);
   const unanswered = find(/; ?unanswered=([\w-]{16,40})[;,]/);
-  const [asked, age] = [find(/; ?asked=([\w-]+)/), find(/; ?age=(\d+)/)];
-  return { turn, unanswered, asked, age, version: find(/; ?version=([\w-]+)/), follow: find(/; ?follow=(1)/), has: find(/; ?has=(\d{1,9}-[\w-]+)/), drops: find(/; ?drops=(\w+)/) };
+  const [asked, age, count] = [find(/; ?asked=([\w-]+)/), find(/; ?age=(\d+)/), find(/; ?count=(\d+)/)];
+  return { turn, unanswered, asked, age, count, version: find(/; ?version=([\w-]+)/), follow: find(/; ?follow=(1)/), has: find(/; ?has=(\d{1,9}-[\w-]+)/), drops: find(/; ?drops=(\w+)/) };
 }
 
 /**

@@ -21,6 +21,9 @@ import { TIMEOUT_SECONDS, timingOf } from "./timing.js";
 /** The backend retries for `timeoutSeconds`. A page waits this much longer for its response. */
 const RESPONSE_MARGIN_MS = 5000;
 
+/** The last turn that any transport of this page has asked for, by chat. @type {Map<string, string>} */
+const turnsOfPage = new Map();
+
 /** What a transport is doing for one chat. */
 class Activity {
   /** Resolves when the backend has responded to the latest question. @type {Promise<unknown> | undefined} */
@@ -137,7 +140,9 @@ export class ProglogChatTransport {
     // Replace the SDK's abort signal, so that the question is sent even if its component unmounts.
     const send = async (/** @type {AbortSignal} */ discarded) => {
       activity.unanswered = submission.turn;
-      const own = activity.accepted ? { asked: checksum(activity.accepted) } : { age: `${Math.ceil(performance.now() - this.#loadedMs)}` };
+      const asked = activity.accepted || turnsOfPage.get(chatId);
+      const age = activity.accepted ? undefined : `${Math.ceil(performance.now() - this.#loadedMs)}`;
+      const own = { asked: asked && checksum(asked), age, count: `${messages.length}` };
       const known = follower ? { version: follower.version } : own;
       const accept = acceptOf("text/event-stream", { turn: activity.unanswered, ...known, drops: dropsOf(failed.drops(messages)) });
       const needed = follower && this.#options.onlyNewMessages ? follower.onlyNew(messages) : messages;
@@ -152,13 +157,14 @@ export class ProglogChatTransport {
     activity.submission = submission;
     activity.sending = sent.then(({ grant }) => {
       [activity.unanswered, activity.accepted] = [undefined, turnOf(grant)];
+      if (globalThis.document) turnsOfPage.set(chatId, turnOf(grant));
       failed.keep(messages);
       follower?.accept(turnOf(grant), messages);
     }, (error) => {
       // Only the response was lost, so the next question follows this turn.
       if (submission.isAbandoned && follower?.hasTurn(submission.turn)) return follower.accept(submission.turn, messages);
       fail?.(error);
-      if (error.message === OUTDATED) {
+      if (`${error.message}`.startsWith(OUTDATED)) {
         failed.keep([]);
         follower?.connection.reset();
       } else if (!follower && request.trigger === "submit-message" && !request.messageId) {
