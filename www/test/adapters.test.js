@@ -15,7 +15,7 @@ import * as Y from "yjs";
 
 import { createStore } from "../src/adapters/react.js";
 import { proglogCollectionOptions } from "../src/adapters/tanstack-db.js";
-import { merge, summarize } from "../src/adapters/updates.js";
+import { erasureOfLost, merge, summarize } from "../src/adapters/updates.js";
 import { ProglogProvider } from "../src/adapters/yjs.js";
 import { seeded } from "./order.js";
 import { PROGRAM, Scratch, Server } from "./program.js";
@@ -283,6 +283,22 @@ for (const hasHistory of [true, false]) {
     await becomes(() => filesWith(`${name}-private`, ["ann", "bob", "eve", "logs/streams"]), []);
   });
 }
+
+test("Yjs: erasing a lost summary keeps the confirmed and unsent edits in its nested types", () => {
+  const doc = new Y.Doc();
+  const texts = ["one", "two", "three"].map((it) => new Y.XmlText(it));
+  doc.getXmlFragment().push(texts.map((text) => {
+    const paragraph = new Y.XmlElement("p");
+    paragraph.insert(0, [text]);
+    return paragraph;
+  }));
+  const [earlier, before] = [{ bytes: Y.encodeStateAsUpdateV2(doc) }, Y.encodeStateVector(doc)];
+  texts[0]?.insert(3, "confirmed");
+  const entries = [{ value: Y.encodeStateAsUpdate(doc, before) }];
+  texts[2]?.insert(5, "unsent");
+  Y.applyUpdate(doc, erasureOfLost(doc, earlier, undefined, entries));
+  assert.equal(`${doc.getXmlFragment()}`, "<p>confirmed</p><p>unsent</p>");
+});
 
 test("Yjs: what a cut or a restore takes comes back from a device that is not its author", async () => {
   const [ann, bob] = [await openDoc("lost", "ann"), await openDoc("lost", "bob")];

@@ -123,13 +123,15 @@ export function erasure(update) {
 }
 
 /**
- * Returns an update that deletes everything that an earlier summary has, and that the summary and records lack.
+ * Returns an update that deletes everything that an earlier summary has, and that the summary and records lack. It spares
+ * the nested types in which the document has other content.
  *
+ * @param {Y.Doc} doc
  * @param {{ bytes: Uint8Array }} earlier
  * @param {{ bytes: Uint8Array } | undefined} summary
  * @param {{ value?: any }[]} entries
  */
-export function erasureOfLost(earlier, summary, entries) {
+export function erasureOfLost(doc, earlier, summary, entries) {
   const [ends, starts] = [new Map(), new Map()];
   for (const { id, length } of structsOf(earlier, [])) ends.set(id.client, id.clock + length);
   /** @type {number[][]} */
@@ -143,7 +145,36 @@ export function erasureOfLost(earlier, summary, entries) {
     starts.set(id.client, id.clock + length);
   }
   for (const client of ends.keys()) loseUpTo(client, Infinity);
-  return deletion(lost);
+  return deletion(withoutAncestors(doc, lost));
+}
+
+/**
+ * Returns the ranges without the nested types that contain anything outside them, because deleting a type deletes its content.
+ *
+ * @param {Y.Doc} doc
+ * @param {number[][]} ranges the client, first clock and length of each, in order for each client
+ */
+function withoutAncestors(doc, ranges) {
+  /** @type {Map<number, number[][]>} */
+  const byClient = new Map();
+  for (const range of ranges) if (!byClient.get(range[0] ?? 0)?.push(range)) byClient.set(range[0] ?? 0, [range]);
+  const parentOf = (/** @type {Y.Item} */ item) => /** @type {Y.AbstractType<any>} */ (item.parent)._item;
+  /** @type {Set<Y.Item>} */
+  const ancestors = new Set();
+  for (const item of [...doc.store.clients.values()].flat()) {
+    const { client, clock } = item.id;
+    const isLost = byClient.get(client)?.some(([, start = 0, length = 0]) => start <= clock && clock + item.length <= start + length);
+    if (isLost || item.deleted || !(item instanceof Y.Item)) continue;
+    for (let parent = parentOf(item); parent && !ancestors.has(parent); parent = parentOf(parent)) ancestors.add(parent);
+  }
+  return ranges.flatMap(([client = 0, start = 0, length = 0]) => {
+    const spared = (doc.store.clients.get(client) ?? []).filter((it) => it instanceof Y.Item && ancestors.has(it)).map(({ id }) => id.clock);
+    const bounds = [start - 1, ...spared.filter((clock) => start <= clock && clock < start + length), start + length];
+    return bounds.slice(1).flatMap((end, n) => {
+      const first = Number(bounds[n]) + 1;
+      return first < end ? [[client, first, end - first]] : [];
+    });
+  });
 }
 
 /**

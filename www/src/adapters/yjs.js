@@ -371,7 +371,7 @@ export class ProglogProvider extends Connector {
       await (await this.whenLoaded).settled();
       const { summary, confirmed, pending } = this.#stored;
       // Apply the summary too, because it may be a corrected one.
-      this.#notify(() => apply(this.doc, summary, [{ value: erasureOfLost(earlier, summary, [...confirmed, ...pending]) }], this));
+      this.#notify(() => apply(this.doc, summary, [{ value: erasureOfLost(this.doc, earlier, summary, [...confirmed, ...pending]) }], this));
       if (this.#erasing !== erasing) return;
       [this.#erasing, this.#mayLack] = [undefined, true];
       this.#maintain(false);
