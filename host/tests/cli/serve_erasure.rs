@@ -206,6 +206,28 @@ fn a_redaction_spares_the_other_records_of_the_streams_that_a_restore_has_replac
     assert_eq!(files_with(&site.dir, "secret"), "");
 }
 
+#[test]
+fn a_redaction_spares_what_only_the_replaced_version_of_one_stream_has() {
+    let mut site = Site::new("native", &[]);
+    let backup = site.beside("backup");
+    site.create("s", &[], "0");
+    assert_eq!(site.run("snapshot", &[&site.dir, &backup]).0, 0);
+    site.append("s", "123456789");
+    site.stop();
+    let restored = site.run(
+        "restore",
+        &[&backup, &"--dir", &site.dir, &"--stream", &"s"],
+    );
+    assert_eq!(restored.0, 0);
+    site.start();
+    site.append("s", "12");
+    site.ok("DELETE /v1/records/s?offset=1", "");
+    let removed_ms = &site.ok("GET /v1/removed", "")["streams"][0]["removed_ms"];
+    site.ok("DELETE /v1/stream/s", "");
+    site.ok(&format!("POST /v1/removed/s?removed_ms={removed_ms}"), "");
+    assert_eq!(site.read("s"), "[0,123456789]");
+}
+
 fn a_stream_is_brought_back_while_the_server_runs(engine: &str) {
     let mut site = Site::new(engine, &[]);
     site.create("shop/orders", &[("stream-retain-bytes", "1000000")], "1");

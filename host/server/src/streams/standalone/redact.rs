@@ -280,7 +280,10 @@ impl Redactions {
                     .take(configs.len())
                     .any(|it| it.id == origin.id || is_descendant(it, &origin, offset))
         };
-        let lacks = |it| lacks_record(&self.settings.home, &files.home_of(it), offset, record);
+        let lacks = |it: RemovedName| {
+            let (home, is_same_stream) = (files.home_of(it), it.id == origin.id);
+            lacks_record(&self.settings.home, &home, offset, record, is_same_stream)
+        };
         related.retain(|&it| files.home_of(it).backend.path() != own && lacks(it) != Some(true));
         let (mut reached, spared): (Vec<_>, Vec<_>) = related
             .into_iter()
@@ -488,6 +491,7 @@ fn lacks_record(
     home: &Home,
     offset: Offset,
     record: Option<&Record>,
+    is_same_stream: bool,
 ) -> Option<bool> {
     let (disk, path) = server.locate(home)?;
     let is_leftover = |it: &String| {
@@ -500,7 +504,11 @@ fn lacks_record(
         return None;
     }
     let (log, summary) = (disk.inspect_log(path).ok()?, summary::describe(home).ok()?);
-    let may_share = |a: &Record, b: &Record| a.value().starts_with(b.value());
+    // Only a fork can have a part of a record.
+    let may_share = |a: &Record, b: &Record| match is_same_stream {
+        true => a.frame() == b.frame(),
+        false => a.value().starts_with(b.value()),
+    };
     Some(match read_if_present(&*log, offset).ok()? {
         Some(copy) => record.is_some_and(|it| !may_share(it, &copy) && !may_share(&copy, it)),
         None => summary.is_none_or(|it| it.offset.is_some_and(|end| end <= offset)),
