@@ -144,6 +144,8 @@ struct Pair {
     options: Options,
     /// Whether the destination is known to be a copy: it has the stream's id or one of its records, or it was empty.
     is_related: bool,
+    /// Whether this mirror has seen a live stream that descends from the original.
+    has_forks: bool,
     /// This log's share of [`Mirrored::lag`].
     lag: u64,
     keys: LiveKeys,
@@ -421,7 +423,9 @@ impl Mirror {
             None => created_streams(&self.from)?,
         };
         self.skip_damaged(&mut homes);
-        for (config, from) in self.without_second_copies(Config::all(homes)?) {
+        let streams = self.without_second_copies(Config::all(homes)?);
+        let sources = removals::sources_in_use(&streams);
+        for (config, from) in streams {
             let to = home_of(&self.to, &config.name)?;
             if !config.is_erased {
                 found.insert(Some((config.name, config.id)), (from, to));
@@ -441,7 +445,11 @@ impl Mirror {
                 self.note_left_over(config, pair.to).was_mirrored = true;
             }
         }
-        self.open_pairs(found)
+        let blocked = self.open_pairs(found)?;
+        for pair in self.pairs.values_mut() {
+            pair.has_forks |= pair.id.is_some_and(|it| sources.contains(&it));
+        }
+        Ok(blocked)
     }
 
     /// Checks these logs and begins to mirror them. Returns those whose names belong to other streams in the copy.
@@ -550,6 +558,7 @@ impl Pair {
             target: None,
             options: for_full_batches(options),
             is_related: id.is_some(),
+            has_forks: false,
             lag: 0,
             keys: LiveKeys::default(),
             warnings: BTreeSet::new(),
@@ -751,6 +760,13 @@ impl Pair {
                 }
                 self.summary = summary::describe(&self.to)?;
                 continue;
+            } else if file == CONFIG_FILE {
+                self.warnings.remove(warnings::UNDELETED);
+                if self.is_doubtful_deletion(&content)? {
+                    self.warnings.insert(warnings::UNDELETED);
+                    self.files.remove(file);
+                    continue;
+                }
             }
             let wanted = self.for_copy(file, &content, end);
             if self.files.contains_key(file) {

@@ -147,8 +147,6 @@ fn a_stream_that_is_deleted_in_a_cluster_is_erased_in_the_copy(store: &dyn Store
     for name in ["deleted", "expiring", "reused"] {
         server.ok(&format!("DELETE /v1/stream/{name}"), "");
     }
-    server.ok("PUT /v1/stream/reused", "2");
-    server.ok("DELETE /v1/stream/reused", "");
     server.ok("PUT /v1/stream/reused", "3");
     // On NATS, a server stores its latest removals when it stops.
     server.stop();
@@ -379,6 +377,64 @@ fn a_stream_that_a_restore_has_lost_stays_in_the_copy_and_stops_no_other() {
     assert_eq!(run().output().unwrap().status.code(), Some(6));
     let copied = ["old", "lost"].map(|it| values(&postgres.home(&format!("shop/streams/{it}"))));
     assert_eq!(copied, ["15", "2"]);
+}
+
+#[test]
+fn the_deletion_of_a_later_stream_of_its_name_erases_no_copy() {
+    let (postgres, copy) = (Postgres::shared(), tempdir().unwrap());
+    let run = |name| succeeds(mirror(&postgres, copy.path(), "--from", name));
+    let server = serve(&postgres, "--dir shop");
+    server.ok("PUT /v1/stream/old", "1");
+    run("shop");
+    succeeds(mirror(&postgres, copy.path(), "--to", "restored"));
+    server.ok("PUT /v1/stream/lost", "2");
+    run("shop");
+    let server = serve(&postgres, "--dir restored");
+    server.ok("PUT /v1/stream/lost", "3");
+    server.ok("DELETE /v1/stream/lost", "");
+    assert!(run("restored").ends_with("caught up, with 1 warning\n"));
+    assert_eq!(values(&local(&copy.path().join("streams/lost"))), "2");
+}
+
+#[test]
+fn the_restore_of_one_stream_is_no_deletion() {
+    let (postgres, root) = (Postgres::shared(), tempdir().unwrap());
+    let [data, backup] = ["data", "backup"].map(|it| root.path().join(it));
+    let [from, to] = [data.display(), backup.display()];
+    let run = || mirror(&postgres, &data, "--to", "shop");
+    let server = serve_directory(&data);
+    server.ok("PUT /v1/stream/s", "1");
+    succeeds(postgres.proglog(&format!("snapshot {from} {to}")));
+    server.ok("DELETE /v1/stream/s", "");
+    server.ok("PUT /v1/stream/s", "2");
+    server.stop();
+    succeeds(run());
+    succeeds(postgres.proglog(&format!("restore {to} --dir {from} --stream s")));
+    assert_eq!(run().output().unwrap().status.code(), Some(6));
+    assert_eq!(values(&postgres.home("shop/streams/s")), "2");
+}
+
+#[test]
+fn a_deletion_that_was_undone_costs_no_stream() {
+    let (postgres, root) = (Postgres::shared(), tempdir().unwrap());
+    let [data, backup] = ["data", "backup"].map(|it| root.path().join(it));
+    let run = |path, direction| succeeds(mirror(&postgres, path, direction, "shop"));
+    let server = serve_directory(&data);
+    server.ok("PUT /v1/stream/old", "1");
+    let [from, to] = [data.display(), backup.display()];
+    succeeds(postgres.proglog(&format!("snapshot {from} {to}")));
+    server.ok("PUT /v1/stream/s", "2");
+    run(&data, "--to");
+    server.ok("DELETE /v1/stream/s", "");
+    run(&data, "--to");
+    server.ok("POST /v1/removed/s", "");
+    server.stop();
+    // The wrong direction.
+    assert!(run(&data, "--from").ends_with("caught up, with 1 warning\n"));
+    assert_eq!(serve_directory(&data).ok("GET /v1/stream/s", ""), "[2]");
+    // An original that has lost the stream.
+    assert!(run(&backup, "--to").ends_with("caught up, with 1 warning\n"));
+    assert_eq!(values(&postgres.home("shop/streams/s")), "2");
 }
 
 #[test]

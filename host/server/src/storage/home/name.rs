@@ -66,7 +66,7 @@ pub(crate) struct RemovedName {
 }
 
 impl RemovedName {
-    /// Returns `false` if the name has no life number, as after a restore of all streams or for unreadable settings.
+    /// Returns `false` if the name has no life number, as after a restore or for unreadable settings.
     pub(crate) fn is_known_deletion(self) -> bool {
         self.life != Life(0)
     }

@@ -45,19 +45,24 @@ type Fates = BTreeMap<String, Fate>;
 impl LeftOver {
     /// Returns whether the stream has records that no change of the original reaches.
     pub(super) fn is_abandoned(&self) -> bool {
-        self.kept.is_none() && !self.config.is_erased && !is_set_aside(&self.home)
+        self.kept.is_none()
+            && !self.config.is_erased
+            && (self.config.is_deleted || !is_set_aside(&self.home))
     }
 }
 
 impl Mirror {
-    /// Returns the names of the streams that only the copy has, except for deleted ones.
+    /// Returns the names of the streams that only the copy has, except for those whose deletion the original has recorded.
     ///
     /// # Errors
     ///
     /// Returns an error if the copy's streams cannot be listed.
     pub fn left_over(&self) -> Result<Vec<String>> {
         let mut streams = self.list_left_over()?;
-        streams.retain(|(config, home)| !config.is_deleted && !is_set_aside(home));
+        streams.retain(|(config, home)| {
+            !config.is_deleted && !is_set_aside(home)
+                || (self.only_in_copy.get(&home.to_string())).is_some_and(LeftOver::is_abandoned)
+        });
         let mut names = Vec::from_iter(streams.into_iter().map(|it| it.0.name));
         names.sort();
         Ok(names)
@@ -126,15 +131,9 @@ impl Mirror {
         let trace = unless_unreadable(self.from.read_json::<ClockFile>(clock::FILE))?;
         let joined = self.from.backend.to_joined();
         let storage = joined.as_ref().and_then(|it| it.joined());
-        let living = self
-            .only_in_copy
-            .values()
-            .filter(|it| !it.config.is_deleted);
-        let forked =
-            HashSet::<_>::from_iter(living.filter_map(|it| Some(it.config.fork.as_ref()?.id)));
         let reused = HashSet::<_>::from_iter(blocked.values().map(|it| it.1.to_string()));
-        let (mut fates, mut likely) = (Fates::new(), Vec::new());
-        for (key, left) in &self.only_in_copy {
+        let mut fates = Fates::new();
+        for (key, left) in &mut self.only_in_copy {
             let (config, life) = (&left.config, left.config.lives.latest());
             // Nothing can be brought back from an erased stream's directory.
             let is_whole =
@@ -142,7 +141,9 @@ impl Mirror {
             if let Some((removed, home)) = kept.get(&config.id).filter(is_whole) {
                 self.is_related = true;
                 let fate = || (key.clone(), Fate::Kept(*removed, home.clone()));
-                fates.extend((removed.is_known_deletion() || config.is_deleted).then(fate));
+                // A copy that is marked as deleted still gets redactions, but only a known deletion frees its name.
+                let is_marked = config.is_deleted && !reused.contains(key);
+                fates.extend((removed.is_known_deletion() || is_marked).then(fate));
                 continue;
             }
             let removed = storage.map_or(Ok(None), |it| it.catalog().removed(&config.name));
@@ -155,25 +156,13 @@ impl Mirror {
                 fates.insert(key.clone(), Fate::Erased);
                 continue;
             }
-            // PostgreSQL records only the highest life of a group of names. Joined servers on NATS record nothing.
-            let is_replaced = left.was_mirrored && reused.contains(key);
-            let is_removed = match removed {
-                Some(it) => it.life > life && (it.was_deleted || is_replaced),
-                None => is_replaced && self.from.backend.path().is_none(),
-            };
-            // The record of a deletion can be forgotten before the stream is erased.
-            let is_back = || {
-                self.pairs
-                    .contains_key(&Some((config.name.clone(), config.id)))
-            };
-            let was_kept = config.is_deleted
-                && !forked.contains(&config.id)
-                && (!is_set_aside(&left.home) || is_back());
-            likely.extend((is_removed || was_kept).then_some(key));
-        }
-        // Another server's stream could match these less exact signs by chance.
-        if self.is_related && !self.may_be_unrelated() {
-            fates.extend(likely.into_iter().map(|key| (key.clone(), Fate::Erased)));
+            // The stream is lost, so later deletions under its name are those of other streams.
+            left.was_mirrored &= removed.is_none_or(|it| it.life > life);
+            // A cluster has replaced the stream while this mirror was copying it. PostgreSQL records only the last of
+            // several deletions, and joined servers on NATS record none.
+            if left.was_mirrored && reused.contains(key) && self.from.backend.path().is_none() {
+                fates.insert(key.clone(), Fate::Erased);
+            }
         }
         Ok(fates)
     }
@@ -269,6 +258,31 @@ impl Mirror {
         }
         Ok(ControlFlow::Continue(()))
     }
+}
+
+impl Pair {
+    /// Returns whether the original's configuration, `content`, would delete a live copy without a reason. A server leaves a
+    /// deleted stream in place only for its forks. Any other is the mark of an earlier mirror, whose original may be this copy.
+    pub(super) fn is_doubtful_deletion(&self, content: &[u8]) -> Result<bool> {
+        Ok(self.id.is_some()
+            && !self.has_forks
+            && matches!(Config::parse(content, &self.from), Ok(Some(it)) if it.is_deleted)
+            && Config::read(&self.to)?.is_some_and(|it| !it.is_deleted))
+    }
+}
+
+/// Returns the streams from which the live ones among `streams` descend.
+pub(super) fn sources_in_use(streams: &[(Config, Home)]) -> HashSet<StreamId> {
+    let source_of = |it: &Config| Some(it.fork.as_ref()?.id);
+    let sources = HashMap::<_, _>::from_iter(streams.iter().map(|it| (it.0.id, source_of(&it.0))));
+    let mut found = HashSet::new();
+    for (config, _) in streams.iter().filter(|it| !it.0.is_deleted) {
+        let mut next = source_of(config);
+        while let Some(id) = next.filter(|&it| found.insert(it)) {
+            next = sources.get(&id).copied().flatten();
+        }
+    }
+    found
 }
 
 /// Returns the removed streams in a server's directory, each id's latest.

@@ -9,6 +9,8 @@ pub(super) const INCOMPLETE: &str = "lacks records that the original has, and th
     copy, mirror to a new name or directory";
 pub(super) const UNRELATED: &str = "was not new, and had no record or stream in common with the original; check that it \
     is the right destination";
+pub(super) const UNDELETED: &str = "is not deleted, although an earlier mirror has marked the original as deleted; check the \
+    direction of this mirror, and delete the stream if it is not needed";
 const LEFT_OVER: &str = "has streams that the original has lost, or has removed without a record of it; erasures and \
     redactions do not reach them, so delete them if they are not needed";
 
@@ -30,11 +32,8 @@ impl Mirror {
     #[must_use]
     pub fn may_keep_removed_data(&self) -> bool {
         let mut warnings = self.all_pairs().flat_map(|it| &it.warnings);
-        warnings.any(|it| [MISSED_DELETIONS, UNREDACTED].contains(it)) || self.has_left_over()
-    }
-
-    pub(super) fn may_be_unrelated(&self) -> bool {
-        (self.pairs.get(&None)).is_some_and(|it| it.warnings.contains(UNRELATED))
+        warnings.any(|it| [MISSED_DELETIONS, UNREDACTED, UNDELETED].contains(it))
+            || self.has_left_over()
     }
 
     fn has_left_over(&self) -> bool {

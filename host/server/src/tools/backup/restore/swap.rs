@@ -102,7 +102,7 @@ pub(crate) fn replace_stream(staged: &Home, config: &Config, server: &Home) -> R
     // Otherwise the server would remove the stream again, if it had expired when the server stopped.
     seal::unlist_expired(server, config.id)?;
     let removed_files = RemovedFiles::read(server)?;
-    let replaced = Config::read_if_whole(&home).ok().flatten();
+    let replaced = (Config::read_if_whole(&home).ok().flatten()).map(without_life);
     if replaced.is_none() && Strays::of(server).contains(&Entry { home: home.clone() }) {
         tracing::warn!("replacing the stray log {home}");
     }
@@ -110,7 +110,7 @@ pub(crate) fn replace_stream(staged: &Home, config: &Config, server: &Home) -> R
     if replaced.is_none() && server.backend.read_start(catalog::FILE, 0)?.is_some() {
         // Only a removed directory with the stream's id tells the catalog to expect other files.
         server.backend.create_directory(&to)?;
-        removed_files.add(&home, Some(config), now_ms())?;
+        removed_files.add(&home, Some(&without_life(config.clone())), now_ms())?;
     }
     removed_files.sync()?;
     let streams = place(staged)?.1.join(STREAMS);
@@ -130,6 +130,12 @@ pub(super) fn remove_unfinished(server: &Home) -> Result<()> {
         remove_logs(server, &replaced_entries(server, &none)?, &none)?;
     }
     Ok(())
+}
+
+/// Returns the configuration that names a replaced stream's directory. A life number there would record a deletion.
+fn without_life(mut config: Config) -> Config {
+    config.lives = Lives::default();
+    config
 }
 
 fn now_ms() -> u64 {
@@ -172,9 +178,8 @@ fn keep_streams(server: &Home, restored: &BTreeSet<String>) -> Result<BTreeSet<S
     let mut old = Vec::new();
     for entry in replaced_entries(server, restored)? {
         if !entry.is_discarded()? {
-            let mut config = Config::read_if_whole(&entry.home).ok().flatten();
-            config.iter_mut().for_each(|it| it.lives = Lives::default());
-            old.push((entry, config));
+            let config = Config::read_if_whole(&entry.home).ok().flatten();
+            old.push((entry, config.map(without_life)));
         }
     }
     let by_id: HashMap<_, _> = old
