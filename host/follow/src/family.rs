@@ -67,13 +67,7 @@ impl Family {
         let mut add = |path: PathBuf, rotation| {
             let found = Part::readable_at(&path);
             let is_other = context.followed.contains(&path) && former != Some(&path);
-            let is_other_compressed = |it: &Part| {
-                let plain =
-                    Some(it.plain_path()).filter(|it| *it != path && !homes.contains(&&**it));
-                let other = plain.and_then(|it| context.marks.get(&it));
-                other.is_some_and(|other| it.head(WINDOW_BYTES).is_ok_and(|it| other.has_head(&it)))
-            };
-            let found = found.filter(|it| mark.is_of(it) || !is_other && !is_other_compressed(it));
+            let found = found.filter(|it| mark.is_of(it) || !is_other);
             parts.extend(found.map(|part| Part { rotation, ..part }));
         };
         let is_current_marked = current.as_ref().is_some_and(|it| mark.is_of(it));
@@ -116,6 +110,8 @@ impl Family {
             }
         }
         parts.retain(|part| !current.iter().any(|it| it.is_same_file(part)));
+        let names = [&homes[..], &[path]].concat();
+        parts.retain(|it| mark.is_of(it) || !context.is_of_other(it, &names));
         // A part exists twice while it is being compressed. Keep the uncompressed one.
         parts.sort_by_cached_key(|it| (it.plain_path(), it.is_compressed(), it.rotation.is_none()));
         parts.dedup_by(|next, part| next.plain_path() == part.plain_path());

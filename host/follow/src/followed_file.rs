@@ -95,7 +95,8 @@ pub(crate) enum Extent {
     /// Each file that has the path, one after the other.
     #[default]
     Path,
-    /// One file and its compressed copy. The path is named like a part of another file, whose rotation may reuse it.
+    /// Like `Path`, but the path is named like a part of another file, whose rotation may reuse it. So the position
+    /// passes to the next file only if the marked one has a rotated name of this path.
     File,
     /// Only the open part, which lost its name during an outage. Another position covers the path.
     OpenPart,
@@ -127,6 +128,8 @@ pub(crate) struct Batch {
     first_of: Option<Part>,
     /// Where the part before the new part was left, if it could still grow.
     departure: Option<Departure>,
+    /// The marked part, if an empty part lies between it and the new part.
+    abandoned: Option<Part>,
     /// Whether the lines come from the [previous part](PreviousPart).
     pub(crate) is_late: bool,
     is_of_current: bool,
@@ -288,17 +291,27 @@ impl FollowedFile {
 
     /// Returns whether the marked part had long been unchanged when it was last seen.
     pub(crate) fn was_idle(&self) -> bool {
-        self.seen_ns.saturating_sub(self.mark.modified_ns) >= IDLE_NS
+        let seen_ns = self.seen_ns.max(self.mark.current_ns);
+        seen_ns.saturating_sub(self.mark.modified_ns) >= IDLE_NS
+    }
+
+    /// Notes that the marked part has no further line. If it is idle and has no successor, the mark tells later runs.
+    fn see_end(&mut self) {
+        self.seen_ns = now_ns();
+        let idle_ns = self.mark.modified_ns.saturating_add(IDLE_NS);
+        if self.mark.position > 0
+            && self.mark.current_ns < idle_ns
+            && idle_ns <= self.seen_ns
+            && Part::readable_at(&self.path).is_none_or(|it| self.mark.is_of(&it))
+        {
+            (self.mark.current_ns, self.is_changed) = (idle_ns, true);
+        }
     }
 
     /// Returns a note for each part that ends with an unfinished line, and has not been written since `since_ns`.
     pub(crate) fn unfinished_notes(&self, format: Format, since_ns: u64) -> BTreeSet<Note> {
-        let is_unfinished = |part: &Part| {
-            let read = if self.mark.is_of(part) {
-                self.mark.position
-            } else {
-                0
-            };
+        let is_unfinished = |(part, mark): (&Part, Mark)| {
+            let read = if mark.is_of(part) { mark.position } else { 0 };
             if part.is_compressed() || part.bytes <= read || part.modified_ns > since_ns {
                 return None;
             }
@@ -314,18 +327,24 @@ impl FollowedFile {
             .watched
             .iter()
             .filter(|it| it.path == self.path || self.mark.is_of(it));
-        watched.filter_map(is_unfinished).collect()
+        let parts = watched.map(|it| (it, self.mark)).chain(self.late_part());
+        parts.filter_map(is_unfinished).collect()
     }
 
     /// Moves the position past a batch that was acknowledged.
     pub(crate) fn commit(&mut self, batch: Batch, last: Offset) {
+        let is_last = batch.is_last();
         let is_new_part = batch.part_number != self.part_number || self.mark.position == 0;
         match batch.is_of_current {
             true => self.passed.clear(),
             false => self.passed.extend(batch.first_of),
         }
         if is_new_part {
-            if let Some(previous) = self.previous.as_mut().filter(|_| batch.departure.is_some()) {
+            let is_left = batch
+                .departure
+                .as_ref()
+                .is_some_and(|it| it.mark.inode == self.mark.inode);
+            if let Some(previous) = self.previous.as_mut().filter(|_| is_left) {
                 previous.open = self.part.take();
             }
             self.part = batch
@@ -339,6 +358,9 @@ impl FollowedFile {
         (self.has_mark, self.has_tried_lines, self.is_changed) = (true, false, true);
         (self.is_in_doubt, self.is_drained, self.lost_since) = (false, false, None);
         (self.is_unread, self.undated) = (false, Vec::new());
+        if is_last {
+            self.see_end();
+        }
         self.batch_bytes_max = self
             .batch_bytes_max
             .saturating_add(self.batch_bytes_max / 8 + 1);

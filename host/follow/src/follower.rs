@@ -123,6 +123,7 @@ impl<'a> Follower<'a> {
                 quiet: Duration::from_secs(1),
                 followed: HashSet::new(),
                 marks: HashMap::new(),
+                apart: HashMap::new(),
                 takes_unfinished_line: settings.takes_unfinished_line && !settings.is_following,
                 listings: Default::default(),
                 incomplete_ns: None,
@@ -324,9 +325,14 @@ impl<'a> Follower<'a> {
             let turn = &mut self.files[at];
             turn.due = due;
             // `--resume` does not wait for another batch, so report the pending notes now.
-            let pending = turn.file.pending_notes.drain(..);
-            self.notes
-                .extend(pending.filter(|_| due.is_none() && !self.settings.is_following));
+            let pending = std::mem::take(&mut turn.file.pending_notes);
+            if due.is_none() && !self.settings.is_following {
+                // Give up a lost part, so that only one run fails because of it.
+                if turn.file.part.is_none() && pending.iter().any(|it| it.is_loss) {
+                    (turn.file.is_drained, turn.file.is_changed) = (true, true);
+                }
+                self.notes.extend(pending);
+            }
             if !turn.has_descriptor && turn.file.extent != Extent::OpenPart {
                 turn.file.close_previous();
                 // Keep a decompressed part open, because decompressing it for each batch would be too slow.

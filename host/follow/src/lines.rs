@@ -82,11 +82,13 @@ pub(crate) enum Change {
 impl Lines {
     pub(crate) fn read(part: &OpenPart, mut start: Start, format: Format) -> io::Result<Self> {
         // If an unfinished line was appended whole, its delimiter makes no further record.
-        if start.is_in_line
-            && !format.keeps_delimiter
-            && part.read(start.position, 1)? == [format.delimiter]
-        {
-            (start.position, start.is_in_line) = (start.position + 1, false);
+        if start.is_in_line && !format.keeps_delimiter {
+            let bytes = match (format.delimiter, &part.read(start.position, 2)?[..]) {
+                (b'\n', b"\r") => return Ok(Self::default()),
+                (b'\n', b"\r\n") => 2,
+                (delimiter, rest) => u64::from(rest.first() == Some(&delimiter)),
+            };
+            (start.position, start.is_in_line) = (start.position + bytes, bytes == 0);
         }
         loop {
             let mut this = Self::read_block(part, start, format)?;
@@ -140,8 +142,8 @@ impl Lines {
         let goes_on = if start.is_in_line { "middle" } else { "first" };
         let ends = Some("last").filter(|_| start.is_in_line);
         if line_bytes > first_bytes_max {
-            // Split at a UTF-8 character boundary.
-            let is_inside = |at: &usize| this.bytes[*at] & 0xc0 == 0x80;
+            // Split at a UTF-8 character boundary, and not before a CR, which may be all that is left of the line.
+            let is_inside = |at: &usize| this.bytes[*at] & 0xc0 == 0x80 || this.bytes[*at] == b'\r';
             let mut ends = (piece_bytes.saturating_sub(3).max(1)..=piece_bytes).rev();
             let end = ends.find(|at| !is_inside(at)).unwrap_or(piece_bytes);
             this.push(0..end, 0, Some(goes_on));

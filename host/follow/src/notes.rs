@@ -225,6 +225,14 @@ pub(crate) fn taken_for_part(other: &Path, file: &Path) -> Note {
     ))
 }
 
+pub(crate) fn apart(other: &Path, file: &Path) -> Note {
+    Note::warning(format!(
+        "{} is appended as a continuation of {}; if it is a copy, its lines are repeated, so narrow the pattern",
+        other.display(),
+        file.display()
+    ))
+}
+
 pub(crate) fn maybe_moved(file: &Path, old: &str) -> Note {
     Note::warning(format!(
         "{} begins like {old}, which is gone, but may be another file; it is appended from its start, which may repeat \

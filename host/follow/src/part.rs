@@ -90,6 +90,11 @@ impl Part {
         name::without_compression(&self.name()) != self.name()
     }
 
+    /// Returns whether this part is named like a rotation of `path`, and is not merely its compressed form.
+    pub(crate) fn is_rotated_from(&self, path: &Path) -> bool {
+        self.rotation.is_some() && self.plain_path().file_name() != path.file_name()
+    }
+
     /// Returns whether this is the `.tmp` file in which logrotate's `renamecopy` briefly keeps the newest part.
     pub(crate) fn is_temporary(&self) -> bool {
         self.rotation.is_some() && self.name().ends_with(name::TEMPORARY)

@@ -99,6 +99,16 @@ impl StoredPositions {
         own.filter_map(|(position, mark)| Some((Path::new(&position.path), (*mark)?)))
     }
 
+    /// Returns the position at `path` whose mark identifies `part`.
+    pub(crate) fn of_file(&self, path: &Path, part: &Part) -> Option<FilePosition> {
+        let mut own = self
+            .at_path(path)
+            .into_iter()
+            .filter(|it| it.1)
+            .map(|it| it.0);
+        own.find(|it| Mark::of(it).is_some_and(|it| it.is_of(part)))
+    }
+
     pub(crate) fn knows(&self, path: &Path) -> bool {
         self.ids_by_path.contains_key(&path_text(path))
     }

@@ -62,6 +62,31 @@ impl Files {
         told
     }
 
+    /// Adds text to a file, later than all earlier changes.
+    fn write(&self, name: &str, text: &str) {
+        tick();
+        add(&self.path(name), text);
+    }
+
+    fn rename(&self, from: &str, to: &str) {
+        fs::rename(self.path(from), self.path(to)).unwrap();
+    }
+
+    /// Compresses a file as gzip does, which keeps the modification time.
+    fn compress(&self, name: &str) {
+        let (plain, packed) = (self.path(name), self.path(&format!("{name}.gz")));
+        tick();
+        fs::write(&packed, gzip(&fs::read(&plain).unwrap())).unwrap();
+        let time = fs::metadata(&plain).unwrap().modified().unwrap();
+        fs::File::open(packed).unwrap().set_modified(time).unwrap();
+        fs::remove_file(plain).unwrap();
+    }
+
+    #[track_caller]
+    fn resume_all(&self) -> String {
+        self.resume_with(&self.path("*"), &[])
+    }
+
     fn follow(&self, files: &[&Path]) -> Running {
         let mut follow = self.log.verb("append", &[&"--follow", &"--acks"]);
         follow.args(files);
@@ -1286,6 +1311,141 @@ fn a_continuation_that_is_named_like_a_rotated_part_is_appended_once() {
         resume();
         assert_eq!(files.lines(), "0 1 2 3 4", "{names:?}");
     }
+}
+
+#[test]
+fn a_file_that_is_named_like_a_part_may_be_rotated_itself() {
+    for (is_copied, is_following) in [(true, false), (false, false), (true, true)] {
+        let files = Files::new();
+        files.write("app.log", "a\n");
+        files.write("app.2.log", "x1\n");
+        assert!(files.resume_all().contains("as a continuation"));
+        let mut follower = is_following.then(|| files.follow(&[&files.path("*")]));
+        files.write("app.2.log", "x2\n");
+        follower.iter_mut().for_each(|it| wait_for(it, 2));
+        if is_copied {
+            fs::copy(files.path("app.2.log"), files.path("app.2.log.1")).unwrap();
+            fs::write(files.path("app.2.log"), "").unwrap();
+        } else {
+            files.rename("app.2.log", "app.2.log.1");
+        }
+        files.write("app.2.log", "x3\n");
+        match &mut follower {
+            Some(follower) => wait_for(follower, 3),
+            None => assert_eq!(files.resume_all() + &files.resume_all(), ""),
+        }
+        assert_eq!(files.lines(), "a x1 x2 x3");
+    }
+}
+
+#[test]
+fn a_decompressed_copy_of_a_part_is_not_appended() {
+    let files = Files::new();
+    files.write("app.log", "o\n");
+    files.resume();
+    files.rename("app.log", "app.log.1");
+    files.write("app.log", "p\n");
+    files.resume();
+    files.rename("app.log.1", "app.log.2");
+    files.rename("app.log", "app.log.1");
+    files.write("app.log", "q\n");
+    files.resume();
+    files.compress("app.log.2");
+    files.write("app.log.2", "o\n");
+    assert_eq!(files.resume_all(), "");
+    assert_eq!(files.lines(), "o p q");
+}
+
+#[test]
+fn a_continuation_is_appended_once_whenever_it_is_compressed() {
+    let files = Files::new();
+    files.write("app.log", "a\n");
+    files.resume_all();
+    files.write("app.log.1", "b\n");
+    files.compress("app.log.1");
+    files.write("app.log.2", "c\n");
+    files.resume_all();
+    files.compress("app.log.2");
+    files.resume_all();
+    files.rename("app.log", "app.log.old");
+    files.write("app.log", "d\n");
+    files.resume_all();
+    assert_eq!(files.lines(), "a b c d");
+}
+
+#[test]
+fn late_lines_of_a_part_that_was_empty_are_appended() {
+    let files = Files::new();
+    files.write("app.log", "a\n");
+    files.resume_all();
+    files.rename("app.log", "app.log.2");
+    files.write("app.log.1", "");
+    files.write("app.log", "c\n");
+    files.resume_all();
+    files.write("app.log.1", "late\nha");
+    assert!(files.resume_all().contains("app.log.1 is unfinished"));
+    files.write("app.log.1", "lf\n");
+    files.compress("app.log.1");
+    assert_eq!(files.resume_all() + &files.resume_all(), "");
+    assert_eq!(files.lines(), "a c late half");
+}
+
+#[test]
+fn a_continuation_is_not_repeated_when_its_original_is_rotated() {
+    let files = Files::new();
+    files.write("app.log", "a\n");
+    files.write("app.log.1", "b1\n");
+    files.resume_all();
+    files.write("app.log.1", "b2\n");
+    files.rename("app.log.1", "app.log.2");
+    files.rename("app.log", "app.log.1");
+    files.write("app.log", "c\n");
+    assert_eq!(files.resume_all() + &files.resume_all(), "");
+    assert_eq!(files.lines(), "a b1 b2 c");
+}
+
+#[test]
+fn sidecars_are_no_loss_and_an_emptied_file_fails_one_run() {
+    let files = Files::new();
+    files.write("app.log", "a\n");
+    files.resume();
+    files.write("app.log.lck", "7\n");
+    files.rename("app.log", "app.log.1");
+    files.write("app.log", "b\n");
+    files.resume();
+    fs::write(&files.file, "").unwrap();
+    files.resume_with_loss(&files.file);
+    files.resume();
+    files.write("app.log", "c\n");
+    files.resume();
+    assert_eq!(files.lines(), "a b c");
+}
+
+#[test]
+fn the_only_match_may_be_deleted_once_it_is_old() {
+    let files = Files::new();
+    add(&files.file, "a\n");
+    fs::File::open(&files.file)
+        .unwrap()
+        .set_modified(UNIX_EPOCH)
+        .unwrap();
+    files.resume_all();
+    fs::remove_file(&files.file).unwrap();
+    files.write("new.log", "b\n");
+    files.resume_all();
+    assert_eq!(files.lines(), "a b");
+}
+
+#[test]
+fn an_unfinished_line_may_contain_cr_and_end_with_crlf() {
+    let files = Files::new();
+    files.write("app.log", "10%\r20%");
+    assert!(files.resume().contains("is unfinished"));
+    for text in ["\r\nb", "\r", "\nc\r\n"] {
+        files.write("app.log", text);
+        files.resume_with(&files.file, &["--unfinished-line"]);
+    }
+    assert_eq!(files.lines(), "10%\r20%\r b c");
 }
 
 #[test]

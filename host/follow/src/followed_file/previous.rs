@@ -262,7 +262,8 @@ impl FollowedFile {
         }
         if let Some(previous) = &mut self.previous {
             // A link's former target is read on if the link is switched back.
-            self.abandoned = previous.seen.take().filter(|_| self.former.0.is_empty());
+            let abandoned = batch.abandoned.clone().or(previous.seen.take());
+            self.abandoned = abandoned.filter(|_| self.former.0.is_empty());
             previous.set_start(batch.departure.clone());
             self.must_store |= previous.file.is_changed;
         }
@@ -331,6 +332,27 @@ impl FollowedFile {
             self.watched.push(part.clone());
         }
         std::mem::take(&mut previous.has_caught_up) || must_poll
+    }
+
+    /// Returns the previous part, and how far it was read.
+    pub(super) fn late_part(&self) -> Option<(&Part, Mark)> {
+        let previous = self.previous.as_ref()?;
+        Some((
+            previous.seen.as_ref()?,
+            previous.read_to(self.part_number)?.mark,
+        ))
+    }
+
+    /// Returns whether the late lines are read from `part`, or from the file that it was compressed from.
+    pub(crate) fn has_late_lines_in(&self, part: &Part) -> bool {
+        self.previous.as_ref().is_some_and(|previous| {
+            let has_head = |it: Vec<u8>| previous.file.mark.has_head(&it);
+            previous
+                .start
+                .as_ref()
+                .is_some_and(|it| it.mark.is_of(part))
+                || part.is_compressed() && part.head(WINDOW_BYTES).is_ok_and(has_head)
+        })
     }
 
     pub(crate) fn close_previous(&mut self) {

@@ -22,6 +22,10 @@ use crate::{
 
 /// A deleted part is closed once it is unchanged for this many times [`Context::quiet`].
 pub(super) const DELETED_QUIETS: u32 = 5;
+/// The ends of the names of files that editors, loggers and other collectors keep beside a log file.
+const SIDECAR_ENDS: [&str; 9] = [
+    "~", ".swp", ".swo", ".lck", ".lock", ".pid", ".pos", ".offset", ".idx",
+];
 
 impl FollowedFile {
     /// Finds the marked part, or the next part if the marked one is fully read. `rest` is `Some` if the open part is
@@ -58,8 +62,11 @@ impl FollowedFile {
         if last.is_none() && rest.is_none() && self.may_be_rewritten(current, context.quiet)? {
             return Ok(Some(Step::Waits));
         }
-        // If the file was truncated, continue with its new content.
-        if self.extent == Extent::File && !family.is_unmoved() {
+        // Go on to the path's new content only if the file itself was truncated or rotated.
+        let is_rotated = last
+            .as_ref()
+            .is_some_and(|it| it.is_rotated_from(&self.path));
+        if self.extent == Extent::File && !family.is_unmoved() && !is_rotated {
             return Ok(Some(self.drain(context)?));
         }
         let is_at_home = |it: &Part| it.path.parent() == in_real_directory(&self.path).parent();
@@ -186,6 +193,17 @@ impl FollowedFile {
             let older = family.before(next).find(is_beside);
             let explained = explained.or(older.map(|it| notes::left_out(&next.path, &it.path)));
             batch.departure = self.departure(current.filter(|_| !is_switched));
+            if is_current
+                && !is_switched
+                && let Some(empty) = self.empty_before(family, last, next)
+            {
+                batch.abandoned = last.cloned();
+                batch.departure = Some(Departure {
+                    part_number: self.part_number,
+                    mark: self.mark.in_next_part().moved_to(empty),
+                    target: self.target.clone(),
+                });
+            }
             let notes = explained
                 .into_iter()
                 .chain(skipped)
@@ -212,6 +230,29 @@ impl FollowedFile {
             mark: self.mark,
             target: self.target.clone(),
         })
+    }
+
+    /// Returns the part that `current` has replaced, if that is an empty one after `last`, the marked part.
+    fn empty_before<'a>(
+        &self,
+        family: &'a Family,
+        last: Option<&Part>,
+        current: &Part,
+    ) -> Option<&'a Part> {
+        let home = in_real_directory(&self.path);
+        // A file that is younger than `current` may be a copy that is being made.
+        let is_between = |it: &&Part| {
+            (1..=current.created_ns).contains(&it.created_ns)
+                && self.mark.may_precede(it)
+                && it.rotation.as_ref().is_some_and(Rotation::is_typical)
+                && it.path.parent() == last.map_or(&home, |it| &it.path).parent()
+                && last.is_none_or(|last| order::follows(it, last, &family.parts))
+        };
+        let empty = family
+            .parts
+            .iter()
+            .filter(|it| it.bytes == 0 && !it.is_compressed());
+        empty.filter(is_between).max_by_key(|it| it.created_ns)
     }
 
     /// Finishes a step in which all later parts are empty. Drains and closes a deleted part once it is quiet.
@@ -297,12 +338,16 @@ impl FollowedFile {
         };
         let is_harmless =
             |path: &Path| Part::readable_at(path).is_some_and(|it| self.is_no_part(&it, read()));
+        let is_of_other = |path: &Path| {
+            Part::readable_at(path).is_some_and(|it| context.is_of_other(&it, &[&self.path]))
+        };
         unread
+            .filter(|it| !is_of_other(it))
             .map(|it| notes::skipped(it, &self.path).unless(is_harmless(it)))
             .collect()
     }
 
-    /// Returns whether `file` is an editor's backup, was written alongside the marked part, or is a copy of a part in
+    /// Returns whether `file` is a backup or a sidecar by its name, was written alongside the marked part, or is a copy of a part in
     /// `read`.
     fn is_no_part<'a>(&self, file: &Part, mut read: impl Iterator<Item = &'a Part>) -> bool {
         let is_copy_of = |part: &Part| {
@@ -311,7 +356,7 @@ impl FollowedFile {
                 .starts_with(&file.head(WINDOW_BYTES)?);
             io::Result::Ok(is_alike && part.open()?.begins_with(&file.open()?)?)
         };
-        file.name().ends_with('~')
+        SIDECAR_ENDS.iter().any(|it| file.name().ends_with(it))
             || self.mark.position > 0 && !file.is_created_since(self.mark.modified_ns)
             || read.any(|it| is_copy_of(it).unwrap_or(false))
     }

@@ -4,7 +4,7 @@ use std::{fs, io, path::PathBuf};
 
 use proglog_engine::Engine;
 
-use super::{Batch, Extent, FollowedFile, Step, Trouble, rotation::DELETED_QUIETS};
+use super::{Batch, Extent, FollowedFile, IDLE_NS, Step, Trouble, rotation::DELETED_QUIETS};
 use crate::{
     context::Context,
     lines::{Change, Lines, Start},
@@ -73,10 +73,14 @@ impl FollowedFile {
                 Some(Step::Batch(self.read_late(true, context)?.unwrap_or(batch)))
             }
             Some(Step::Ended { must_poll }) => {
-                self.seen_ns = now_ns();
+                self.see_end();
                 Some(Step::Ended {
                     must_poll: must_poll || must_poll_previous,
                 })
+            }
+            step @ Some(Step::Missing { has_part: true }) => {
+                self.see_end();
+                step
             }
             step => step,
         })
@@ -233,7 +237,13 @@ impl FollowedFile {
         };
         let lines = Lines::read(part, start, format)?;
         // A rotated part cannot be refused: that would hold up all later parts.
-        if same.is_some() && lines.changes.contains(&Change::Joined) {
+        // Wait for the end of what may be a progress display.
+        if same.is_some()
+            && lines.changes.contains(&Change::Joined)
+            && (!lines.has_rest
+                || part.read(part.part.bytes - 1, 1)? == b"\r"
+                || now_ns().saturating_sub(part.part.modified_ns) >= IDLE_NS)
+        {
             return Err(io::Error::other(
                 "its lines end with CR alone; `tr '\\r' '\\n'` converts them",
             ));
@@ -254,6 +264,7 @@ impl FollowedFile {
             part: None,
             first_of: None,
             departure: None,
+            abandoned: None,
             is_late: false,
             is_of_new_target: false,
             is_of_current: same.is_some(),

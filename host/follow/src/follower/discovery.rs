@@ -17,7 +17,7 @@ use crate::{
     followed_file::{Extent, FollowedFile},
     listing::is_absent,
     mark::{Mark, WINDOW_BYTES},
-    name::{Rotation, SEPARATORS, Style, originals, without_compression},
+    name::{Rotation, SEPARATORS, Style, is_readable, originals, without_compression},
     notes::{self, Note},
     part::{Part, identity},
     paths::{in_real_directory, is_of_log, path_text, real_path},
@@ -110,7 +110,10 @@ impl Follower<'_> {
             if self.refuse_output(&path, is_matched) {
                 continue;
             }
-            if is_matched && without_compression(&name) != name {
+            let whole = is_matched
+                .then(|| self.whole_by_name(&path, &named))
+                .flatten();
+            if is_matched && whole.is_none() && without_compression(&name) != name {
                 if !originals_near(&path)
                     .any(|it| named.contains(&it.0) || self.stored.knows(&it.0))
                 {
@@ -120,11 +123,20 @@ impl Follower<'_> {
                 }
                 continue;
             }
-            let whole = is_matched
-                .then(|| self.whole_by_name(&path, &named))
-                .flatten();
+            let own = whole
+                .as_ref()
+                .and_then(|_| self.stored.of_file(&path, &Part::readable_at(&path)?));
+            if let Some(position) = own.filter(|it| Path::new(&it.path) == path) {
+                self.add(self.stored_file(&path, &position), true, position.is_open);
+                self.confine_last();
+                continue;
+            }
             match whole {
-                Some(whole) if !self.stored.has_position_in(&path) => left_out.push((path, whole)),
+                Some(whole)
+                    if !self.stored.has_position_in(&path) && !self.is_rotated_itself(&path) =>
+                {
+                    left_out.push((path, whole))
+                }
                 _ if !self.continue_at_path(to, &path, is_matched)? => {
                     unknown.push((path, is_matched))
                 }
@@ -132,6 +144,7 @@ impl Follower<'_> {
                 None => {}
             }
         }
+        self.follow_renamed(&mut left_out, &named);
         self.add_unknown(unknown);
         self.recall_targets(to)?;
         if is_first {
@@ -139,6 +152,11 @@ impl Follower<'_> {
         }
         self.sort_left_out(left_out);
         self.adopt_held();
+        // Include the files that are dropped now, because the next discovery may follow them under new names.
+        let apart = self.at_paths().filter(|it| it.extent == Extent::File);
+        self.context.apart = apart
+            .map(|it| (it.mark.inode, (it.path.clone(), it.mark)))
+            .collect();
         if self.retire() || has_new || is_first {
             let paths = self.at_paths().map(|it| in_real_directory(&it.path));
             self.context.followed = paths.collect();
@@ -165,11 +183,51 @@ impl Follower<'_> {
         files.filter(|it| it.extent != Extent::OpenPart)
     }
 
-    /// Limits the file that was added last to [`Extent::File`].
+    /// Limits the file that was added last to [`Extent::File`], unless its mark is of an earlier file. That would be
+    /// drained, dropped and added again forever.
     fn confine_last(&mut self) {
-        if let Some(turn) = self.files.last_mut() {
-            turn.file.extent = Extent::File;
+        if let Some(Turn { file, .. }) = self.files.last_mut()
+            && file.mark.is_of_file_at(&file.path)
+        {
+            file.extent = Extent::File;
         }
+    }
+
+    /// Returns whether the file that was last read at `path` now has a rotated name of that path.
+    fn is_rotated_itself(&mut self, path: &Path) -> bool {
+        let positions = self.stored.knows(path).then(|| self.stored.at_path(path));
+        let mark = positions.and_then(|it| Mark::of(&it.first()?.0));
+        let found = mark.and_then(|it| {
+            Family::list(path, None, it, true, &mut self.context)
+                .ok()?
+                .find()
+                .ok()?
+        });
+        found.is_some_and(|it| it.part.part.is_rotated_from(path))
+    }
+
+    /// Removes those files from `left_out` that were followed apart from their original until its rotation renamed them,
+    /// and follows them under their new names.
+    fn follow_renamed(&mut self, left_out: &mut Vec<(PathBuf, Whole)>, named: &HashSet<PathBuf>) {
+        let marks = self.stored.own_marks().filter(|_| !left_out.is_empty());
+        let paths: HashMap<_, _> = marks
+            .map(|(path, mark)| (mark.inode, path.to_owned()))
+            .collect();
+        left_out.retain(|(path, (whole, _))| {
+            let position = Part::readable_at(path).and_then(|part| {
+                let old = paths.get(&part.identity.1)?;
+                self.whole_by_name(old, named).filter(|it| it.0 == *whole)?;
+                let is_in = |mark: Mark| mark.is_in(&part, self.context.format.delimiter);
+                self.stored
+                    .of_file(old, &part)
+                    .filter(|it| Mark::of(it).is_some_and(is_in))
+            });
+            if let Some(position) = &position {
+                self.add(self.stored_file(path, position), true, position.is_open);
+                self.confine_last();
+            }
+            position.is_none()
+        });
     }
 
     /// If a matched path is named like a rotated part or a backup, returns the original file.
@@ -191,6 +249,12 @@ impl Follower<'_> {
     fn sort_left_out(&mut self, left_out: Vec<(PathBuf, Whole)>) {
         let files = self.at_paths().filter(|_| !left_out.is_empty());
         let marks: HashMap<_, _> = files.map(|it| (it.path.clone(), it.mark)).collect();
+        let turns = self
+            .files
+            .iter()
+            .enumerate()
+            .filter(|_| !left_out.is_empty());
+        let turns: HashMap<_, _> = turns.map(|(at, it)| (it.file.path.clone(), at)).collect();
         // For each original, the creation time of a file that is followed although it is named like its part.
         let mut apart_since = HashMap::new();
         for file in self.at_paths().filter(|it| it.extent == Extent::File) {
@@ -225,6 +289,36 @@ impl Follower<'_> {
                         .then_some(Kinship::Apart)
                 }
             };
+            let is_late = |&at: &usize| self.files[at].file.has_late_lines_in(&part);
+            let is_marked = |it: &(_, Mark)| it.1.is_of(&part);
+            if kinship.is_some()
+                && (turns.get(&whole).is_some_and(is_late)
+                    || self
+                        .context
+                        .apart
+                        .get(&part.identity.1)
+                        .is_some_and(is_marked))
+            {
+                continue;
+            }
+            let is_apart = kinship == Some(Kinship::Apart) && !self.is_unpacked(&part, &whole);
+            if part.is_compressed() {
+                // The time of compression does not tell a continuation from a part that was appended before.
+                let is_dated = part.has_time_of_lines() || mark.is_none_or(Mark::is_in_first_part);
+                if !is_apart
+                    || !is_dated
+                    || marks.contains_key(&part.plain_path())
+                    || self.has_plain_form(&part)
+                {
+                    continue;
+                }
+                if !is_readable(&part.name()) {
+                    self.note_once(
+                        notes::skipped(&path, &whole).unless(part.modified_ns <= self.last_run_ns),
+                    );
+                    continue;
+                }
+            }
             let is_shown_by = |mark: &Mark| {
                 rotation.is_typical() && mark.scheme == rotation.scheme() || mark.is_of(&part)
             };
@@ -232,18 +326,53 @@ impl Follower<'_> {
                 || mark.is_some_and(is_shown_by);
             self.has_undecided |= kinship == Some(Kinship::Undecided);
             match kinship {
-                Some(Kinship::Apart) => apart.push(part),
+                _ if is_apart => apart.push((part, whole)),
                 Some(Kinship::Unread) => self.note_once(notes::taken_for_part(&path, &whole)),
                 _ if is_part => {}
                 _ => self.note_once(notes::taken_for_part(&path, &whole).unless(true)),
             }
         }
-        apart.sort_by_key(|it| (it.created_ns, it.modified_ns));
-        for part in apart {
+        apart.sort_by_key(|(it, _)| (it.created_ns.min(it.modified_ns), it.modified_ns));
+        for (part, whole) in apart {
+            self.note_once(notes::apart(&part.path, &whole));
             self.at_start.insert(part.path.clone(), part.clone());
             self.add_by_content(&part, true);
             self.confine_last();
         }
+    }
+
+    /// Returns whether `part` has only the lines of an older compressed part of `whole`.
+    fn is_unpacked(&mut self, part: &Part, whole: &Path) -> bool {
+        let directory = part.path.parent().unwrap_or(whole);
+        let listing = self.context.listings.of(directory).unwrap_or_default();
+        let is_source = |it: &Part| {
+            let is_alike = it.head(WINDOW_BYTES).ok()? == part.head(WINDOW_BYTES).ok()?;
+            Some(is_alike && it.open().ok()?.begins_with(&part.open().ok()?).ok()?)
+        };
+        let mut files = listing
+            .files(directory)
+            .iter()
+            .filter(|_| !part.is_compressed());
+        files.any(|it| {
+            it.is_compressed()
+                && it.created_ns <= part.created_ns
+                && originals_near(&it.path).any(|it| it.0 == whole)
+                && is_source(it) == Some(true)
+        })
+    }
+
+    /// Returns whether the file that `part` was compressed from still exists, or has a stored position.
+    fn has_plain_form(&self, part: &Part) -> bool {
+        let (plain, head) = (
+            part.plain_path(),
+            part.head(WINDOW_BYTES).unwrap_or_default(),
+        );
+        let mut marks = self
+            .stored
+            .at_path(&plain)
+            .into_iter()
+            .filter_map(|it| Mark::of(&it.0));
+        plain.exists() || marks.any(|it| it.has_head(&head))
     }
 
     fn note_once(&mut self, note: Note) {
