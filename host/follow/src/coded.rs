@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
+use encoding_rs::{Decoder, DecoderResult, UTF_16LE};
 use flate2::read::MultiGzDecoder;
 use lzma_rust2::XzReader;
 use ruzstd::decoding::{
@@ -18,10 +19,8 @@ pub enum Coding {
     Zstd,
     /// xz, with any number of streams.
     Xz,
-    /// Little-endian UTF-16 with a byte-order mark.
-    Utf16Le,
-    /// Big-endian UTF-16 with a byte-order mark.
-    Utf16Be,
+    /// UTF-16 with a byte-order mark.
+    Utf16,
     /// An unsupported encoding. Holds a shell command that can decode it.
     Other(&'static str),
 }
@@ -39,8 +38,8 @@ const SIGNATURES: [(&[u8], Coding); 10] = [
     // Files written by pzstd begin with a skippable zstd frame.
     (b"\x50\x2a\x4d\x18", Coding::Zstd),
     (b"\xfd7zXZ\0", Coding::Xz),
-    (b"\xff\xfe", Coding::Utf16Le),
-    (b"\xfe\xff", Coding::Utf16Be),
+    (b"\xff\xfe", Coding::Utf16),
+    (b"\xfe\xff", Coding::Utf16),
 ];
 
 impl Coding {
@@ -50,7 +49,7 @@ impl Coding {
             Self::Gzip => "compressed with gzip",
             Self::Zstd => "compressed with zstd",
             Self::Xz => "compressed with xz",
-            Self::Utf16Le | Self::Utf16Be => "UTF-16 text",
+            Self::Utf16 => "UTF-16 text",
             Self::Other(UTF_32) => "UTF-32 text",
             Self::Other(_) => "compressed",
         }
@@ -61,10 +60,7 @@ impl Coding {
     }
 
     /// Returns a reader that decompresses `source`, or converts it from UTF-16 to UTF-8.
-    pub fn decode(
-        self,
-        mut source: impl Read + Send + 'static,
-    ) -> io::Result<Box<dyn Read + Send>> {
+    pub fn decode(self, source: impl Read + Send + 'static) -> io::Result<Box<dyn Read + Send>> {
         Ok(match self {
             Self::Gzip => Box::new(MultiGzDecoder::new(source)),
             Self::Zstd => Box::new(Zstd {
@@ -76,16 +72,13 @@ impl Coding {
                 let advice = format!("decode it first with `{program} FILE`");
                 return Err(io::Error::other(format!("unsupported encoding; {advice}")));
             }
-            Self::Utf16Le | Self::Utf16Be => {
-                // Skip the byte-order mark.
-                source.read_exact(&mut [0; 2])?;
-                Box::new(Utf16 {
-                    source: BufReader::new(source),
-                    is_big_endian: self == Self::Utf16Be,
-                    text: Cursor::default(),
-                    is_invalid: false,
-                })
-            }
+            Self::Utf16 => Box::new(Utf16 {
+                source: BufReader::new(source),
+                // The byte-order mark selects the decoder's byte order.
+                decoder: Some(UTF_16LE.new_decoder()),
+                text: Cursor::default(),
+                is_invalid: false,
+            }),
         })
     }
 }
@@ -187,50 +180,33 @@ impl<R: Read> Read for Zstd<R> {
 /// Converts UTF-16 to UTF-8. Fails at an invalid sequence, after the text before it.
 struct Utf16<R> {
     source: BufReader<R>,
-    is_big_endian: bool,
+    /// `None` at the end of the input.
+    decoder: Option<Decoder>,
     text: Cursor<Vec<u8>>,
     /// Whether an invalid sequence follows `text`.
     is_invalid: bool,
 }
 
-impl<R: Read> Utf16<R> {
-    /// Converts the buffered bytes. Returns an empty string at the end of the input.
-    fn next_text(&mut self) -> io::Result<String> {
-        let is_big_endian = self.is_big_endian;
-        let unit = |bytes: &[u8]| match *bytes {
-            [a, b] if is_big_endian => u16::from_be_bytes([a, b]),
-            [a, b] => u16::from_le_bytes([a, b]),
-            // Map a trailing odd byte to an unpaired surrogate, which is invalid too.
-            _ => 0xd800,
-        };
-        let is_high_surrogate = |bytes: &[u8]| (0xd800..0xdc00).contains(&unit(bytes));
-        let arrived = self.source.fill_buf()?.len() as u64;
-        let mut bytes = Vec::new();
-        (&mut self.source)
-            .take((arrived & !1).max(2))
-            .read_to_end(&mut bytes)?;
-        if bytes.chunks(2).last().is_some_and(is_high_surrogate) {
-            (&mut self.source).take(2).read_to_end(&mut bytes)?;
-        }
-        let characters = char::decode_utf16(bytes.chunks(2).map(unit));
-        let valid = characters.map_while(|it| it.inspect_err(|_| self.is_invalid = true).ok());
-        Ok(valid.collect())
-    }
-}
-
 impl<R: Read> Read for Utf16<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.text.fill_buf()?.is_empty() && !buffer.is_empty() {
-            if !self.is_invalid {
-                self.text = Cursor::new(self.next_text()?.into_bytes());
-            }
-            if self.is_invalid && self.text.fill_buf()?.is_empty() {
-                return Err(io::Error::other(
-                    "the UTF-16 text has half a character, so it is damaged or cut short",
-                ));
-            }
+        while let (Some(decoder), [], false) =
+            (&mut self.decoder, self.text.fill_buf()?, self.is_invalid)
+        {
+            let bytes = self.source.fill_buf()?;
+            let (mut text, is_last) = (String::with_capacity(16 << 10), bytes.is_empty());
+            let (result, read) =
+                decoder.decode_to_string_without_replacement(bytes, &mut text, is_last);
+            self.source.consume(read);
+            self.text = Cursor::new(text.into_bytes());
+            self.is_invalid = matches!(result, DecoderResult::Malformed(..));
+            self.decoder.take_if(|_| is_last);
         }
-        self.text.read(buffer)
+        match self.is_invalid && self.text.fill_buf()?.is_empty() {
+            true => Err(io::Error::other(
+                "the UTF-16 text has half a character, so it is damaged or cut short",
+            )),
+            false => self.text.read(buffer),
+        }
     }
 }
 
@@ -327,18 +303,18 @@ mod tests {
         let little = units(&format!("\u{feff}{text}"));
         let little: Vec<u8> = little.into_iter().flat_map(u16::to_le_bytes).collect();
 
-        assert_eq!(decoded(&little), (Some(Coding::Utf16Le), text.into()));
+        assert_eq!(decoded(&little), (Some(Coding::Utf16), text.into()));
         let big = units(&format!("\u{feff}{text}"));
         let big: Vec<u8> = big.into_iter().flat_map(u16::to_be_bytes).collect();
-        assert_eq!(decoded(&big), (Some(Coding::Utf16Be), text.into()));
-        assert_eq!(decoded(b"\xff\xfe"), (Some(Coding::Utf16Le), Vec::new()));
+        assert_eq!(decoded(&big), (Some(Coding::Utf16), text.into()));
+        assert_eq!(decoded(b"\xff\xfe"), (Some(Coding::Utf16), Vec::new()));
     }
 
     #[test]
     fn invalid_utf_16_is_an_error_after_the_valid_text() {
         for rest in [&b"b"[..], b"\x3e\xd8", b"\x3e\xd8b\0", b"\0\xdcb\0"] {
             let source = std::io::Cursor::new([b"\xff\xfea\0", rest].concat());
-            let (mut decoded, mut text) = (Coding::Utf16Le.decode(source).unwrap(), Vec::new());
+            let (mut decoded, mut text) = (Coding::Utf16.decode(source).unwrap(), Vec::new());
             let error = decoded.read_to_end(&mut text).unwrap_err();
             assert!(
                 error.to_string().contains("UTF-16") && text == b"a",

@@ -2,29 +2,21 @@
 
 use std::time::{Duration, SystemTime};
 
+use jiff::{civil::date, fmt::temporal::Pieces};
+
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Parses a time for the command line and the server, and returns milliseconds since 1970. It may be:
 ///
 /// * a duration before now (`90m`, `7d`), `now`, or the start of `today` or `yesterday` in UTC;
-/// * a date or a time, in UTC unless it has a zone: `2026-12-31`, `2026-12-31 23:59`, `2026-12-31T23:59:59+0100`,
-///   `20261231235959`;
-/// * a Unix time in milliseconds, microseconds (16 digits) or nanoseconds (19 digits).
+/// * a date or a time in ISO 8601, in UTC unless it has an offset: `2026-12-31 23:59`, `2026-12-31T23:59:59+01:00`;
+/// * a Unix time in milliseconds.
 #[must_use]
 pub fn parse_since(text: &str) -> Option<u64> {
     let now = SystemTime::now();
     let today = || now - Duration::from_millis(milliseconds(now) % 86_400_000);
     let time = match &*text.trim().to_ascii_lowercase() {
-        digits if digits.bytes().all(|byte| byte.is_ascii_digit()) => {
-            let (number, date) = (digits.parse::<u64>().ok()?, calendar_time(digits));
-            match (digits.len(), date) {
-                // Prefer a date: as milliseconds, the number would mean 1976 (12 digits) or after 2500 (14 digits).
-                (12 | 14, Some(date)) if digits.starts_with("20") => date,
-                (16, _) => return Some(number / 1000),
-                (19, _) => return Some(number / 1_000_000),
-                _ => return Some(number),
-            }
-        }
+        digits if digits.bytes().all(|byte| byte.is_ascii_digit()) => return digits.parse().ok(),
         "now" => now,
         "today" => today(),
         "yesterday" => today() - DAY,
@@ -89,61 +81,32 @@ pub fn milliseconds(time: SystemTime) -> u64 {
     u64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Parses a date, with an optional time and zone, in the extended or the basic form of ISO 8601.
+/// Parses a date in ISO 8601, with an optional time and offset.
 fn calendar_time(text: &str) -> Option<SystemTime> {
-    let text = text.to_ascii_uppercase();
-    let date_bytes = if text.get(4..5)? == "-" { 10 } else { 8 };
-    let (date, rest) = text.split_at_checked(date_bytes)?;
-    let rest = rest.strip_prefix(['T', ' ']).unwrap_or(rest);
-    let rest = rest.trim_end_matches("UTC").trim_end_matches('Z');
-    let (clock, zone) = rest.split_at(rest.find(['+', '-']).unwrap_or(rest.len()));
-    let clock = clock.trim_end();
-    let (clock, fraction) = clock.split_once(['.', ',']).unwrap_or((clock, "0"));
-    // Only seconds may have a fraction: `12.30` could mean 12:30 or 12:18.
-    if clock.replace(':', "").len() < 6 && fraction.bytes().any(|it| it != b'0') {
-        return None;
-    }
-    // Returns `count` pairs of digits with `separator` between them. Missing pairs are zeros.
-    let pairs = |text: &str, separator: &str, count: usize| {
-        let mut pairs = Vec::new();
-        let mut rest = text;
-        while !rest.is_empty() {
-            let (pair, after) = rest.split_at_checked(2)?;
-            pairs.push(pair.to_owned());
-            rest = after.strip_prefix(separator).unwrap_or(after);
-        }
-        pairs.resize(count.max(pairs.len()), "00".to_owned());
-        (pairs.len() == count).then(|| pairs.join(separator))
-    };
-    let (year, month_and_day) = date.split_at_checked(4)?;
-    let month_and_day = pairs(month_and_day.trim_start_matches('-'), "-", 2)?;
-    let (sign, zone) = zone.split_at_checked(1).unwrap_or(("+", "00"));
-    let (clock, zone) = (pairs(clock, ":", 3)?, pairs(zone, ":", 2)?);
-    let is_number = !fraction.is_empty() && fraction.bytes().all(|it| it.is_ascii_digit());
-    let whole = format!("{year}-{month_and_day}T{clock}.{fraction}{sign}{zone}");
-    time_of(&whole).filter(|_| is_number)
+    system_time(&Pieces::parse(text).ok()?)
 }
 
-/// Parses a time in RFC 3339, such as `2026-12-31T23:59:59Z` or `2026-12-31T23:59:59+01:00`.
+/// Parses a time with an offset, such as `2026-12-31T23:59:59Z` or `2026-12-31T23:59:59+01:00`.
 #[doc(hidden)]
 pub fn time_of(text: &str) -> Option<SystemTime> {
-    if let Ok(time) = humantime::parse_rfc3339(text) {
-        return Some(time);
-    }
-    let (local, zone) = text.split_at_checked(text.len().checked_sub(6)?)?;
-    let (sign, hours_minutes) = zone.split_at_checked(1)?;
-    let (hours, minutes) = hours_minutes.split_once(':')?;
-    let is_number = |text: &str| text.len() == 2 && text.bytes().all(|b| b.is_ascii_digit());
-    if !is_number(hours) || !is_number(minutes) {
+    system_time(
+        &Pieces::parse(text)
+            .ok()
+            .filter(|it| it.offset().is_some())?,
+    )
+}
+
+/// Avoids jiff's `Timestamp`, which ends before `9999-12-31T23:59:59Z`, a common way to say "never".
+fn system_time(pieces: &Pieces<'_>) -> Option<SystemTime> {
+    // A zone's name would need a database of zones.
+    if pieces.time_zone_annotation().is_some() && pieces.offset().is_none() {
         return None;
     }
-    let ahead = hours.parse::<u64>().ok()? * 3600 + minutes.parse::<u64>().ok()? * 60;
-    let local = humantime::parse_rfc3339(&format!("{local}Z")).ok()?;
-    match sign {
-        "+" => local.checked_sub(Duration::from_secs(ahead)),
-        "-" => local.checked_add(Duration::from_secs(ahead)),
-        _ => None,
-    }
+    let local = pieces.date().to_datetime(pieces.time().unwrap_or_default());
+    let ahead = pieces.to_numeric_offset().map_or(0, |it| it.seconds());
+    let since = local.duration_since(date(1970, 1, 1).into())
+        - jiff::SignedDuration::from_secs(ahead.into());
+    SystemTime::UNIX_EPOCH.checked_add(since.try_into().ok()?)
 }
 
 #[cfg(test)]
@@ -156,19 +119,12 @@ mod tests {
         for text in [
             "2020-01-01T12:00:00Z",
             "2020-01-01 12:00",
-            "2020-01-01 12.00",
             "20200101T120000.0001Z",
-            "2020-01-01 12:00:00 UTC",
             "2020-01-01T13:00:00+0100",
-            "2020-01-01 13:00:00 +0100",
             "2020-01-01T13:00+01",
             "2020-01-01t10:30:00,000-01:30",
-            "20200101120000",
-            "202001011200",
             "20200101T120000Z",
             "1577880000000",
-            "1577880000000000",
-            "1577880000000000000",
         ] {
             assert_eq!(parse_time(text), Ok(NOON), "{text}");
         }
@@ -183,6 +139,7 @@ mod tests {
             ("", "give a"),
             ("18446744073709551615s 1000000000ns", "give a"),
             ("2020-02-30", "give a"),
+            ("2020-01-01T12:00[Europe/Paris]", "give a"),
             ("2020-01-01 12.30", "give a"),
             ("2020-01-01 12:30.5", "give a"),
             ("2020-01-01T12:00:00+1", "give a"),
@@ -205,6 +162,7 @@ mod tests {
         assert_eq!(time_of("2026-12-23T11:30:00.5+01:30"), Some(utc));
         let hour = Duration::from_secs(3600);
         assert_eq!(time_of("2026-12-23T10:00:00.5-01:00"), Some(utc + hour));
+        assert!(time_of("9999-12-31T23:59:59Z").is_some());
         for wrong in [
             "",
             "tomorrow",

@@ -164,12 +164,12 @@ fn other_form(line: &[u8]) -> Option<&'static str> {
             "it begins a JSON array, but each record needs a line of its own; `jq -c '.[]' FILE` converts it",
         ),
         b"{" => Some("its record spans several lines; `jq -c . FILE` puts each record on one line"),
-        [b'{', 0, ..] | [0, b'{', ..] => {
-            Some("it is UTF-16 without a byte-order mark; convert it to UTF-8 with `iconv`")
-        }
         [0, ..] => Some(
             "it is not text; if it was exported with --format binary, import it with that option too",
         ),
+        line if !is_text(line) => {
+            Some("it is not text in UTF-8; give a file that `proglog export` wrote")
+        }
         // Require the closing brace: a truncated line may be invalid UTF-8 only because it ends mid-character.
         line @ [b'{', .., b'}'] if str::from_utf8(line).is_err() => Some(
             "it is not UTF-8; if the whole file uses a Windows code page, `iconv -f cp1252 -t utf-8` converts it",
@@ -178,7 +178,6 @@ fn other_form(line: &[u8]) -> Option<&'static str> {
             .windows(3)
             .any(|it| it == b"}\r{")
             .then_some("its lines end with CR alone; `tr '\\r' '\\n'` converts them"),
-        line if !is_text(line) => Some("it is not text; give a file that `proglog export` wrote"),
         _ => Some(
             "it is not a JSON object; to add plain text lines, use `proglog append --decompress`",
         ),

@@ -10,7 +10,6 @@ use base64::{
     },
 };
 use proglog::Offset;
-use proglog_engine::wire::without_bom;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::{
@@ -104,13 +103,10 @@ fn parse_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Outcome<T> {
     if body.is_empty() {
         return Err(wrong(&"the body is empty"));
     }
-    serde_json::from_slice(without_bom(body)).map_err(|error| match body {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{', 0, ..] => {
-            wrong(&"the body is UTF-16, not UTF-8")
-        }
-        [0x1f, 0x8b, ..] | [0x28, 0xb5, ..] | [0xfd, b'7', ..] => wrong(&"the body is compressed"),
-        _ => wrong(&error),
-    })
+    match encoding_rs::UTF_8.decode(body) {
+        (text, _, false) => serde_json::from_str(&text).map_err(|error| wrong(&error)),
+        _ => Err(wrong(&"the body is not text in UTF-8")),
+    }
 }
 
 #[cfg(test)]
