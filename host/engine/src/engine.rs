@@ -110,12 +110,14 @@ pub trait Engine: Send + Sync {
         let _ = effects;
         Ok(())
     }
-    /// Sends a request to `/v1/positions`, and returns the response. Returns `None` unless the log is on
-    /// a server that has this route.
+    /// Sends a request to `/v1/positions`, and returns the response. Fails unless the log is on a server.
     #[doc(hidden)]
-    fn exchange_positions(&self, request: &Value) -> Result<Option<Value>> {
+    fn exchange_positions(&self, request: &Value) -> Result<Value> {
         let _ = request;
-        Ok(None)
+        Err(Error::new(
+            ErrorKind::Unsupported,
+            "the log is not on a server",
+        ))
     }
     /// Returns the default durability of appends.
     fn durability(&self) -> Durability {

@@ -308,23 +308,17 @@ impl Engine for RemoteLog {
 
     fn effects_for(&self, copied: Range<Offset>) -> Result<Option<String>> {
         let query = format!("?before={}&end={}", copied.start, copied.end);
-        let effects = self.connection.json(Method::GET, "effects", &query, &[]);
-        let effects: Vec<Value> = if_routed(effects)?.unwrap_or_default();
+        let effects: Vec<Value> = self.connection.json(Method::GET, "effects", &query, &[])?;
         Ok((!effects.is_empty()).then(|| json!(effects).to_string()))
     }
 
     fn adopt_effects(&self, effects: &str) -> Result<()> {
-        let adopted = (self.connection).change(Method::POST, "effects", effects.as_bytes());
-        // For the server's own log, ignore a missing route: older servers have the route only for streams.
-        match self.connection.is_for_stream() {
-            true => adopted,
-            false => if_routed(adopted).map(drop),
-        }
+        (self.connection).change(Method::POST, "effects", effects.as_bytes())
     }
 
-    fn exchange_positions(&self, request: &Value) -> Result<Option<Value>> {
+    fn exchange_positions(&self, request: &Value) -> Result<Value> {
         let body = request.to_string().into_bytes();
-        if_routed(self.connection.json(Method::POST, "positions", "", &body))
+        self.connection.json(Method::POST, "positions", "", &body)
     }
 
     fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
@@ -420,14 +414,6 @@ impl Engine for RemoteLog {
                 _ => Err(error),
             }),
         }
-    }
-}
-
-/// Returns `None` if the server is too old to have the route.
-fn if_routed<T>(answer: Result<T>) -> Result<Option<T>> {
-    match answer {
-        Err(error) if error.server_kind() == Some("not_found") => Ok(None),
-        answer => answer.map(Some),
     }
 }
 

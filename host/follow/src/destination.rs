@@ -10,7 +10,7 @@ use proglog_engine::{Engine, Error, ErrorKind, Result};
 use proglog_server::{
     Home, map_on_threads,
     metadata::exchange_positions,
-    positions::{self, FollowerRequest, MARK_HEADER, Response},
+    positions::{FollowerRequest, MARK_HEADER, Response},
 };
 use serde_json::json;
 
@@ -40,7 +40,7 @@ pub struct Destination {
 pub(crate) type Outcome = Option<Result<Range<Offset>>>;
 
 impl Destination {
-    /// Stores and fetches file positions: see [`positions::exchange`].
+    /// Stores and fetches file positions.
     pub(crate) fn exchange(&self, request: FollowerRequest) -> Result<Response> {
         let (log, now_ms) = (&*self.log, now_ns() / 1_000_000);
         if let Some(home) = &self.home {
@@ -63,19 +63,12 @@ impl Destination {
                 }
                 answer => answer?,
             };
-            let mut response: Response = match answer {
-                Some(answer) => serde_json::from_value(answer).map_err(|error| {
-                    Error::new(
-                        ErrorKind::Io,
-                        format!("the server's positions are invalid: {error}"),
-                    )
-                })?,
-                // An older server stores no positions, so recover them from its records.
-                None if request.is_loading => {
-                    return positions::exchange(log, None, request, now_ms);
-                }
-                None => return Ok(Response::default()),
-            };
+            let mut response: Response = serde_json::from_value(answer).map_err(|error| {
+                Error::new(
+                    ErrorKind::Io,
+                    format!("the server's positions are invalid: {error}"),
+                )
+            })?;
             response.files.append(&mut ahead);
             if later.is_empty() {
                 return Ok(response);

@@ -3,7 +3,6 @@
 use std::{
     collections::HashMap,
     fmt,
-    marker::PhantomData,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -36,8 +35,6 @@ pub struct PostgresDatabase {
     pub(crate) recoveries: Arc<Mutex<HashMap<Arc<str>, Recoveries>>>,
     /// The last rest of each server's catalog.
     pub(crate) rests: Arc<Mutex<HashMap<Arc<str>, Rest>>>,
-    /// Keeps `UnwindSafe` out of the public API, so that the other fields stay free to change.
-    _not_unwind_safe: PhantomData<Arc<dyn Send + Sync>>,
 }
 
 impl PostgresDatabase {
@@ -83,7 +80,6 @@ impl PostgresDatabase {
             witnesses: Arc::new(Witnesses::new()),
             recoveries: Arc::default(),
             rests: Arc::default(),
-            _not_unwind_safe: PhantomData,
             notices,
             pool,
         })

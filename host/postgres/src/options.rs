@@ -20,8 +20,6 @@ pub struct PostgresOptions {
     pub schema: String,
     /// Whether to create the tables if the schema lacks them. True by default.
     pub may_create: bool,
-    /// Whether to upgrade the schema although servers of an older version use it, which stops them. True by default.
-    pub may_stop_older: bool,
 }
 
 impl Default for PostgresOptions {
@@ -32,7 +30,6 @@ impl Default for PostgresOptions {
             connections_max: const { NonZero::new(8).unwrap() },
             schema: DEFAULT_SCHEMA.to_owned(),
             may_create: true,
-            may_stop_older: true,
         }
     }
 }

@@ -53,10 +53,8 @@ pub(crate) fn prepare(pool: &Pool) -> Result<()> {
                 )));
             }
             let is_older = (1..UPGRADES.len()).contains(&installed);
-            let must_spare =
-                is_older && !options.may_stop_older && is_served(connection, installed)?;
             connection.execute(BEGIN)?;
-            let upgraded = upgrade(connection, options, must_spare);
+            let upgraded = upgrade(connection, options);
             connection.execute(if upgraded.is_ok() {
                 "COMMIT"
             } else {
@@ -133,16 +131,6 @@ fn is_logical_copy(connection: &mut Connection) -> Result<bool, Fault> {
     value(connection, &sql)
 }
 
-/// Returns whether a server of the `installed` version may run. It looks for due streams every second, even behind a
-/// pooler, unless it has announced a rest.
-fn is_served(connection: &mut Connection, installed: usize) -> Result<bool, Fault> {
-    const RESTS: &str = "EXISTS (SELECT FROM proglog.presence WHERE until_ms > greatest(seen_ms + 10000, proglog.now_ms()))";
-    const SCANS: &str = "SELECT seq_scan + idx_scan FROM pg_stat_all_tables WHERE relid = 'proglog.streams'::regclass";
-    let before: Option<u64> = value(connection, SCANS)?;
-    thread::sleep(Duration::from_secs(3));
-    Ok(before != value(connection, SCANS)? || installed >= 2 && value(connection, RESTS)?)
-}
-
 fn explained(fault: Fault, is_older: bool) -> Fault {
     match fault {
         Fault::Locked(why) => {
@@ -162,11 +150,7 @@ fn explained(fault: Fault, is_older: bool) -> Fault {
     }
 }
 
-fn upgrade(
-    connection: &mut Connection,
-    options: &PostgresOptions,
-    must_spare: bool,
-) -> Result<(), Fault> {
+fn upgrade(connection: &mut Connection, options: &PostgresOptions) -> Result<(), Fault> {
     // Serialize concurrent upgrades. The lock ends with the transaction, so it works behind a pooler. Wait for a table
     // just long enough for autovacuum to give way.
     connection.execute(
@@ -178,10 +162,6 @@ fn upgrade(
         create(connection, options)?;
     } else if installed == UPGRADES.len() && !was_renamed(connection)? {
         return Ok(());
-    } else if must_spare {
-        return Err(unsupported(
-            "servers of an older proglog use it, and this command would stop them; upgrade them first, or use their version",
-        ));
     } else {
         // Whatever the upgrade creates must belong to the tables' owner.
         connection.execute("SELECT set_config('role', pg_get_userbyid(relowner), true) FROM pg_class WHERE oid = 'proglog.logs'::regclass")?;

@@ -131,8 +131,7 @@ impl Connection {
         }
     }
 
-    /// Reads records. Returns their frames, and the offset at which the next read begins. Servers of proglog's first
-    /// release do not send that offset.
+    /// Reads records. Returns their frames, and the offset at which the next read begins.
     pub(super) fn frames(
         &self,
         from: Offset,
@@ -150,8 +149,6 @@ impl Connection {
             return read(&by_number, wait_ms);
         };
         match read(&format!("offset={cursor}"), wait_ms) {
-            // During a rolling upgrade, an older server does not know `offset`.
-            Err(error) if error.status() == Some(400) => read(&by_number, wait_ms),
             Err(error)
                 if error.status() == Some(409) && error.kind() == ErrorKind::OffsetOutOfRange =>
             {

@@ -143,13 +143,7 @@ impl StreamList {
             }
             answer => answer,
         };
-        through_outage(ask, || cursor.is_some()).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => Error::new(
-                error.kind(),
-                "this server has no feed of changes; upgrade it to proglog 0.4.0 or later, or check its URL",
-            ),
-            _ => error,
-        })
+        through_outage(ask, || cursor.is_some())
     }
 }
 

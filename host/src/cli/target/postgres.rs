@@ -44,7 +44,6 @@ impl PostgresArgs {
         options.may_create = ["append", "import", "mirror", "serve"]
             .iter()
             .any(|it| verb == *it);
-        options.may_stop_older = verb == "serve";
         options.timeout = self.postgres_timeout;
         options.connections_max = self.postgres_connections.unwrap_or(options.connections_max);
         options.schema = self.postgres_schema.clone().unwrap_or(options.schema);
