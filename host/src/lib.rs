@@ -37,6 +37,5 @@ pub use proglog_server::positions;
 pub use proglog_server::{
     CopiedStreams, DirectoryCopy, EngineKind, Home, IdentityProvider, Mirror, Mirrored,
     ProviderKeys, Quota, Quotas, Restored, Rights, StreamLimits, Streams, Token, Tokens,
-    WriteRules, http, journal, limit_memory, metadata, open, open_telling, restore, snapshot,
-    snapshot_streams,
+    WriteRules, http, journal, limit_memory, metadata, open, open_telling,
 };

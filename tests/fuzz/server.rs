@@ -9,7 +9,6 @@ use std::{
 };
 
 use axum::{
-    Router,
     body::{Body, to_bytes},
     http::Request,
 };
@@ -17,12 +16,11 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use proglog::{Clock, Log, MemoryBackend, Options};
 use proglog_host::{
     Engine, EngineKind, Home, Streams,
-    http::{Guards, HttpOptions, app_with_streams},
+    http::{App, Guards, HttpOptions},
 };
 use serde_json::Value;
 use tempfile::{TempDir, tempdir};
 use tokio::{runtime::Runtime, time::timeout};
-use tower::ServiceExt;
 
 use crate::input::{halves, has_any};
 
@@ -33,7 +31,7 @@ const RECORD_BYTES_MAX: u64 = 10_000;
 const LIVE: Duration = Duration::from_millis(3);
 
 pub(crate) struct Server {
-    router: Router,
+    app: App,
     streams: Arc<Streams>,
     runtime: Runtime,
 }
@@ -66,9 +64,9 @@ impl Server {
         let home = Home::directory(EngineKind::Native, directory);
         let streams = Arc::new(Streams::open_in(home, options, Default::default())?);
         let http = HttpOptions::for_records(RECORD_BYTES_MAX);
-        let router = app_with_streams(Arc::new(root), http, Arc::clone(&streams), guards);
+        let app = App::new(Arc::new(root), http, Arc::clone(&streams), guards);
         Ok(Self {
-            router,
+            app,
             streams,
             runtime,
         })
@@ -96,13 +94,7 @@ impl Server {
         };
         let mut answer = Answer::default();
         let exchange = async {
-            let (head, body) = self
-                .router
-                .clone()
-                .oneshot(request)
-                .await
-                .unwrap()
-                .into_parts();
+            let (head, body) = self.app.respond(request).await.unwrap().into_parts();
             let body = to_bytes(body, usize::MAX).await.unwrap().to_vec();
             answer = Answer {
                 status: head.status.as_u16(),

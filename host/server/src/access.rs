@@ -19,7 +19,6 @@ mod verifier;
 pub(crate) mod write_rules;
 
 use std::{
-    panic::{RefUnwindSafe, UnwindSafe},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -48,10 +47,6 @@ pub struct Tokens {
     file: Option<Arc<Reloaded<Lines>>>,
     provider: Option<Arc<IdentityProvider>>,
 }
-
-// Unwind-safe because lists of tokens and keys are replaced as a whole, so a panic cannot leave one half changed.
-impl UnwindSafe for Tokens {}
-impl RefUnwindSafe for Tokens {}
 
 impl Tokens {
     /// Reads a tokens file. Invalid lines give no rights, and the first one is logged.
@@ -94,39 +89,13 @@ impl Tokens {
         messages.reduce(|first, second| format!("{first}; {second}"))
     }
 
-    /// Adds a line to a tokens file, and creates the file if it is missing.
+    /// Adds a line to a tokens file, and creates the file if it is missing. The token also gets the `further` rights. If it
+    /// `is_another`, the file may have tokens of the same name, which share limits and users.
     ///
     /// # Errors
     ///
     /// Returns a message if the file has only invalid lines or a token of the same name, or cannot be read or written.
-    pub fn add(file: &Path, token: &Token) -> Result<(), String> {
-        Self::add_with_create(file, token, &[])
-    }
-
-    /// Like [`Tokens::add`]. The token may also create the streams that match one of `create`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Tokens::add`].
-    pub fn add_with_create(file: &Path, token: &Token, create: &[String]) -> Result<(), String> {
-        file::add(file, token, &Rights::to_create(create), false)
-    }
-
-    /// Like [`Tokens::add_with_create`], but the file may have tokens of the same name. They share limits and users.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message if the file has only invalid lines, or cannot be read or written.
-    pub fn add_another(file: &Path, token: &Token, create: &[String]) -> Result<(), String> {
-        file::add(file, token, &Rights::to_create(create), true)
-    }
-
-    /// Like [`Tokens::add`], or with `is_another` like [`Tokens::add_another`]. The token also gets the `further` rights.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Tokens::add`] or [`Tokens::add_another`].
-    pub fn add_with_rights(
+    pub fn add(
         file: &Path,
         token: &Token,
         further: &Rights,

@@ -106,7 +106,7 @@ pub(crate) enum ServerError {
 
 /// A log that was being removed when a request reached it. The answer waits for the removal's outcome.
 pub(crate) trait LeavingLog: Send + Sync {
-    fn home(&self) -> Option<&Home>;
+    fn home(&self) -> &Home;
     fn is_deleted(&self) -> bool;
 }
 

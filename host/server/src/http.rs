@@ -39,51 +39,39 @@ mod serve;
 mod settings;
 mod ship;
 mod socket;
+#[cfg(test)]
+mod test_server;
 #[cfg(feature = "tls")]
 mod tls;
 mod tokens;
 mod unpack;
 mod upload;
 
-use std::sync::{
-    Arc, Mutex, OnceLock,
-    atomic::{AtomicU32, AtomicUsize},
-};
+use std::sync::{Arc, Mutex};
 
 use axum::{
-    Router,
     body::Bytes,
     http::{HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
+use proglog_engine::wire::{ConflictJson, RecordJson, kind_name, parse_since, without_bom};
 use serde::Serialize;
 use tokio::sync::{Semaphore, watch};
 
-pub use self::{
-    app::App,
-    serve::{GRACE, serve},
-};
+pub use self::{app::App, serve::GRACE};
 use crate::{
-    Engine, Outcome, Quotas, ServerError, Streams, Tokens,
+    Engine, Outcome, ServerError, Streams, Tokens,
     access::Verifier,
     limits::{
         budget::{BUDGET, Charged},
         tenant::Tenants,
     },
-    log::{NoPolicy, ServedLog},
+    log::ServedLog,
     streams::Ownership,
 };
 
-#[doc(inline)]
-pub use proglog_engine::wire::{ConflictJson, RecordJson, kind_name, parse_since};
-#[doc(hidden)]
-pub use proglog_engine::wire::{parse_duration, parse_time, without_bom};
-
 #[cfg(feature = "tls")]
-pub use self::{
-    serve::serve_tls,
-    tls::{Tls, TlsFiles},
-};
+pub use self::tls::{Tls, TlsFiles};
 
 /// The content type for records or messages as newline-delimited JSON.
 const LINES: &str = "application/x-ndjson";
@@ -107,6 +95,13 @@ pub struct HttpOptions {
     /// Origins whose pages may append and read, such as `https://app.example`. The server's own pages are always
     /// allowed.
     pub allowed_origins: Vec<HeaderValue>,
+    /// How long caches may reuse the messages of a stream without asking the server.
+    pub cache_seconds: u32,
+    /// The size limit for a read from a stream's beginning that is not live. All other reads are limited to 1 MiB, and a
+    /// lower value is raised to that.
+    pub catch_up_bytes_max: usize,
+    /// The engine that the web page names.
+    pub engine_name: &'static str,
 }
 
 impl HttpOptions {
@@ -121,6 +116,9 @@ impl HttpOptions {
         Self {
             body_bytes_max: usize::try_from(bytes).unwrap_or(usize::MAX),
             allowed_origins: Vec::new(),
+            cache_seconds: 0,
+            catch_up_bytes_max: 16 << 20,
+            engine_name: "",
         }
     }
 }
@@ -138,33 +136,15 @@ pub struct Guards {
     pub loopback: Option<(String, u16)>,
 }
 
-/// Returns a router with the REST API and the page for this log.
-///
-/// The log is shared, so that the caller can close it after serving.
-pub fn app(engine: Arc<Box<dyn Engine>>, options: HttpOptions) -> Router {
-    Server::new(engine, options, None, Guards::default()).into_router()
-}
-
-/// Returns a router like [`app`] that also serves `streams` at `/v1/stream/{name}`. It answers only the requests that
-/// `guards` allow.
-pub fn app_with_streams(
-    engine: Arc<Box<dyn Engine>>,
-    options: HttpOptions,
-    streams: Arc<Streams>,
-    guards: Guards,
-) -> Router {
-    Server::new(engine, options, Some(streams), guards).into_router()
-}
-
 /// The state that all request handlers share.
 struct Server {
     /// The log at `/`.
     root: Arc<ServedLog>,
-    streams: Option<Arc<Streams>>,
+    streams: Arc<Streams>,
     options: HttpOptions,
     routes: routes::Routes,
-    /// The web page's HTML. See [`App::with_engine_name`].
-    index: OnceLock<page::File>,
+    /// The web page's HTML.
+    index: page::File,
     /// See [`Guards::hosts`].
     hosts: Vec<String>,
     /// See [`Guards::loopback`].
@@ -177,10 +157,6 @@ struct Server {
     searches: Arc<Semaphore>,
     feeds: Arc<Semaphore>,
     groups: durable::Groups,
-    /// See [`App::with_cache_seconds`].
-    cache_seconds: AtomicU32,
-    /// See [`App::with_catch_up_bytes_max`].
-    catch_up_bytes_max: AtomicUsize,
     uploads: ship::Uploads,
     stopping: watch::Receiver<bool>,
 }
@@ -189,28 +165,22 @@ impl Server {
     fn new(
         engine: Arc<Box<dyn Engine>>,
         options: HttpOptions,
-        streams: Option<Arc<Streams>>,
+        streams: Arc<Streams>,
         guards: Guards,
     ) -> Arc<Self> {
-        let home = streams.as_ref().map(|it| it.home().clone());
-        let tokens = guards.tokens.map(|it| Verifier::new(it, home));
-        let calls_max = match streams.as_ref().map(|it| &it.ownership) {
-            Some(Ownership::Clustered(_)) => JOINED_CALLS_MAX,
-            _ => CALLS_MAX,
+        let tokens = (guards.tokens).map(|it| Verifier::new(it, streams.home().clone()));
+        let calls_max = match streams.ownership {
+            Ownership::Clustered(_) => JOINED_CALLS_MAX,
+            Ownership::Standalone(_) => CALLS_MAX,
         };
         Arc::new(Self {
-            root: match &streams {
-                Some(streams) => streams.serve_root(engine),
-                None => ServedLog::shared(engine, Box::new(NoPolicy), None),
-            },
-            routes: routes::Routes::new(streams.is_some()),
-            index: OnceLock::new(),
+            root: streams.serve_root(engine),
+            routes: routes::Routes::new(),
+            index: page::File::index(options.engine_name),
             hosts: guards.hosts,
             loopback: guards.loopback,
             refused_origins: Mutex::default(),
-            stopping: streams
-                .as_ref()
-                .map_or_else(|| watch::channel(false).1, |it| it.stopping()),
+            stopping: streams.stopping(),
             streams,
             options,
             tokens,
@@ -219,18 +189,8 @@ impl Server {
             searches: Arc::new(Semaphore::new(SEARCHES_MAX)),
             feeds: Arc::new(Semaphore::new(FEEDS_MAX)),
             groups: durable::Groups::default(),
-            cache_seconds: AtomicU32::new(0),
-            catch_up_bytes_max: AtomicUsize::new(16 << 20),
             uploads: ship::Uploads::default(),
         })
-    }
-
-    fn quotas(&self) -> &Quotas {
-        (self.streams.as_ref()).map_or(&Quotas::DEFAULT, |it| it.quotas())
-    }
-
-    fn streams(&self) -> Outcome<&Arc<Streams>> {
-        self.streams.as_ref().ok_or(ServerError::NoSuchStream)
     }
 }
 

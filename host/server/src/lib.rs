@@ -48,8 +48,8 @@ pub use tools::backup::{
 pub use tools::journal;
 pub use tools::{
     backup::{
-        restore::{Restored, restore},
-        snapshot::{CopiedStreams, DirectoryCopy, snapshot, snapshot_streams},
+        restore::Restored,
+        snapshot::{CopiedStreams, DirectoryCopy},
     },
     mirror::{Mirror, Mirrored},
 };

@@ -4,8 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::{Args, ValueEnum};
 use proglog::{Durability, Offset, Options, format::ENTRY_BYTES};
-use proglog_engine::wire::milliseconds;
-use proglog_host::http;
+use proglog_engine::wire::{self, milliseconds};
 
 use crate::cli::output::note;
 
@@ -148,7 +147,7 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
 
 /// Parses a time, and returns it in milliseconds since 1970.
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
-    let ms = http::parse_time(text)?;
+    let ms = wire::parse_time(text)?;
     note_months(text);
     if ms > milliseconds(SystemTime::now()) {
         note(&format!(
@@ -160,7 +159,7 @@ pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
 
 /// Parses a duration: `90s`, `36h`, `7d`, `1h 30m`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let duration = http::parse_duration(text).inspect(|_| note_months(text));
+    let duration = wire::parse_duration(text).inspect(|_| note_months(text));
     duration.ok_or_else(|| "give a duration, such as 90s, 36h or 7d".to_owned())
 }
 

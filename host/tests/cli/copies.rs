@@ -141,20 +141,10 @@ fn a_copy_that_lacks_a_stream_is_refused(engine: &str) {
         );
         assert_eq!(site.run("verify", &[&site.beside(verb)]).0, 4);
     }
-    let [whole, streams] = ["whole", "streams"].map(|it| site.beside(it));
-    proglog_host::snapshot(&site.dir, &whole).unwrap_err();
-    proglog_host::snapshot_streams(&site.dir, &streams).unwrap_err();
+    let whole = site.beside("snapshot");
     assert_refused(&site, &whole);
-    assert_refused(&site, &streams);
     fs::remove_file(whole.join("proglog.unfinished")).unwrap();
     assert_eq!(served_from(&mut site, &whole, ["a"]), ["[1,2]"]);
-
-    // A second attempt removes everything that the first one left.
-    let other = site.beside("other");
-    fs::create_dir(&other).unwrap();
-    assert!(streams.join("streams/a").exists());
-    assert_eq!(proglog_host::snapshot_streams(&other, &streams), Ok(0));
-    assert!(!streams.join("streams/a").exists());
 }
 
 fn a_damaged_stream_is_copied_as_it_is(engine: &str) {
@@ -334,12 +324,7 @@ fn many_small_streams_are_copied_together(engine: &str) {
     assert_eq!(site.append("s0", "3"), 204);
     mirror.catch_up(&mut go_on).unwrap();
     drop(mirror);
-    assert_eq!(
-        proglog_host::snapshot(&site.dir, &snapshot)
-            .unwrap()
-            .streams,
-        13
-    );
+    assert_eq!(site.run("snapshot", &[&site.dir, &snapshot]).0, 0);
     site.end(Signal::TERM);
     for copy in [mirrored, snapshot] {
         assert_eq!(fs::read_dir(copy.join("streams")).unwrap().count(), 13);

@@ -12,7 +12,7 @@ use std::{
 
 use proglog::{Limitation, Log, NewRecord, Options, format::FORMAT_FILE};
 use proglog_harness::{Running, eventually};
-use proglog_host::{EngineKind, ErrorKind, Home, Mirror, Mode, metadata, snapshot_streams};
+use proglog_host::{EngineKind, ErrorKind, Home, Mirror, Mode, metadata};
 use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 use serde_json::json;
 
@@ -282,10 +282,6 @@ fn commands_name_the_checkpoint_after_a_kill(engine: &str) {
         );
     }
     for (result, kind) in [
-        (
-            snapshot_streams(&server, &copy).map(drop),
-            ErrorKind::Locked,
-        ),
         (
             metadata::stream_directories(&server).map(drop),
             ErrorKind::Locked,

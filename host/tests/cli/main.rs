@@ -43,7 +43,6 @@ mod pipes;
 mod provider;
 mod reading;
 mod readme;
-mod released;
 mod remote;
 mod repair;
 mod restore;

@@ -89,3 +89,10 @@ fn skipping_damage_does_not_hide_a_start_beyond_the_end() {
         assert_eq!(run(tail, b"").status.code(), Some(code));
     }
 }
+
+#[test]
+fn a_count_with_a_plus_is_refused() {
+    let tail = crate::program::proglog("native", "tail", &[&"log", &"-n", &"+1"]);
+    let (code, said) = crate::program::failed(tail, b"");
+    assert!(code == 2 && said.contains("--from"), "{said}");
+}

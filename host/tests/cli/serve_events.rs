@@ -164,7 +164,7 @@ fn a_snapshot_knows_of_a_deletion_just_before_it() {
         .unwrap();
     site.ok("DELETE /v1/stream/s", "");
     let copy = site.beside("copy");
-    proglog_host::snapshot(&site.dir, &copy).unwrap();
+    assert_eq!(site.run("snapshot", &[&site.dir, &copy]).0, 0);
     site.end(Signal::TERM);
     fs::remove_dir_all(&site.dir).unwrap();
     fs::rename(copy, &site.dir).unwrap();
@@ -178,7 +178,7 @@ fn a_stream_that_a_restore_removes_counts_as_lost_and_not_as_deleted() {
     let mut site = Site::new("native", &[]);
     site.create("saved", &[], "1");
     let snapshot = site.beside("snapshot");
-    proglog_host::snapshot(&site.dir, &snapshot).unwrap();
+    assert_eq!(site.run("snapshot", &[&site.dir, &snapshot]).0, 0);
     for name in ["newer", "deleted"] {
         site.create(name, &[], "1");
     }

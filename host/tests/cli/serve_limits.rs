@@ -23,7 +23,7 @@ pub(crate) fn site(flags: &[&str]) -> Site {
             sha256: Token::hash(name),
             ..Token::default()
         };
-        Tokens::add(&file, &token).unwrap();
+        Tokens::add(&file, &token, &Default::default(), false).unwrap();
     }
     let flags = [&["--tokens", file.to_str().unwrap()], flags].concat();
     Site::of("native", &flags, root)

@@ -172,8 +172,7 @@ fn expired_streams_stay_expired_after_a_stop(engine: &str) {
     assert_eq!(site.end(Signal::CONT), "");
     let [mirrored, copied] = ["mirrored", "copied"].map(|it| site.beside(it));
     (mirror(&site.dir, &mirrored).catch_up(&mut |_| ControlFlow::Continue(()))).unwrap();
-    fs::create_dir(&copied).unwrap();
-    proglog_host::snapshot_streams(&site.dir, &copied).unwrap();
+    assert_eq!(site.run("snapshot", &[&site.dir, &copied]).0, 0);
     let assert_expired = |site: &mut Site| {
         site.start();
         assert!(names.iter().all(|it| site.get(it).status() == 404));

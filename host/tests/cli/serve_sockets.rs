@@ -11,7 +11,7 @@ use std::{
 
 use axum::http::StatusCode;
 use proglog_harness::{Running, wait_until};
-use proglog_host::http::serve;
+use proglog_host::http::{App, Guards, HttpOptions};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::{TempDir, tempdir};
@@ -33,13 +33,14 @@ on_both_engines!(
 #[test]
 fn a_stop_does_not_wait_for_ever() {
     let server = Server::new("native");
-    let app = server.app.clone();
+    let (log, options) = (server.engine.clone(), HttpOptions::for_records(1000));
+    let app = App::new(log, options, server.streams(), Guards::default());
     server.runtime.block_on(async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let (stop, stopped) = oneshot::channel::<()>();
         let stopped = async { drop(stopped.await) };
-        let serving = tokio::spawn(serve(listener, app, stopped, Duration::from_millis(50)));
+        let serving = tokio::spawn(app.serve(listener, stopped, Duration::from_millis(50)));
         let request = spawn_blocking(move || begin_append(&url));
         let mut request = request.await.unwrap();
         drop(stop);

@@ -11,7 +11,7 @@ use axum::http::StatusCode;
 use proglog::{Log, Options};
 use proglog_host::{
     EngineKind, StreamLimits, Streams, Token, Tokens,
-    http::{Guards, HttpOptions, app_with_streams},
+    http::{Guards, HttpOptions},
 };
 use serde_json::json;
 use tempfile::{TempDir, tempdir};
@@ -130,7 +130,7 @@ impl Guarded {
             StreamLimits::default(),
         );
         let mut server = Server::new("native");
-        server.app = app_with_streams(
+        server.app = crate::server::router(
             Arc::clone(&server.engine),
             HttpOptions::for_records(1000),
             Arc::new(streams),
@@ -448,6 +448,19 @@ fn the_program_makes_tokens_that_a_server_knows() {
         ("none", &["--read", ""]),
     ] {
         assert_eq!(failed(make(name, rights), b"").0, 2);
+    }
+    for origin in [
+        "https://*.example",
+        "https://app.example:99999",
+        "https://app.example:",
+        "https://:81",
+    ] {
+        let serve = proglog(
+            "native",
+            "serve",
+            &[&"--dir", &directory.path(), &"--allow-origin", &origin],
+        );
+        assert_eq!(failed(serve, b"").0, 2, "{origin}");
     }
     for host in ["log.example:80", "http://log.example", "", "*"] {
         let serve = proglog(

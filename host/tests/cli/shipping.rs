@@ -127,3 +127,21 @@ fn a_restored_outbox_that_is_opened_on_a_full_disk_skips_no_event() -> proglog::
     assert!(is_reached, "no opening has failed to store its new source");
     Ok(())
 }
+
+#[test]
+fn a_large_shipped_batch_is_taken_with_little_memory_and_read_from_a_fork() {
+    const RECORDS: usize = 100_000;
+    let site = crate::served::Site::new("native", &["--memory-max", "64M"]);
+    let local =
+        proglog::Log::open_on(proglog::MemoryBackend::new(), proglog::Options::new()).unwrap();
+    local.append_batch(vec!["1"; RECORDS]).unwrap();
+    let frames = Vec::from_iter(local.scan(..).flat_map(|it| it.unwrap().frame().to_vec()));
+    site.create("source", &[], "");
+    let headers = [("content-type", "application/octet-stream")];
+    let shipped = (site.served()).exchange("POST /v1/producers/ZGV2aWNl/source", &headers, &frames);
+    assert_eq!(shipped.status(), 200, "{}", shipped.body());
+    site.fork("fork", "source");
+    // If each inherited record cost as much as its whole batch, this read would take hours.
+    let fork = crate::program::proglog("native", "tail", &[&site.url("fork"), &"--from", &"0"]);
+    assert_eq!(crate::program::printed(fork, b"").len(), 2 * RECORDS);
+}

@@ -11,7 +11,7 @@ use std::{
 use proglog::{Clock, Options};
 use proglog_host::{
     EngineKind, StreamLimits, Streams,
-    http::{Guards, HttpOptions, app_with_streams},
+    http::{Guards, HttpOptions},
 };
 use tokio::runtime::Builder;
 
@@ -45,7 +45,8 @@ impl Timed {
             StreamLimits::default(),
         ));
         let (engine, options) = (Arc::clone(&server.engine), HttpOptions::for_records(1000));
-        server.app = app_with_streams(engine, options, Arc::clone(&streams), Guards::default());
+        server.app =
+            crate::server::router(engine, options, Arc::clone(&streams), Guards::default());
         Self { server, streams }
     }
 

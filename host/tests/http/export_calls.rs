@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use proglog::Options;
 use proglog_host::{
     EngineKind, Mode, StreamLimits, Streams, WasmLog,
-    http::{Guards, HttpOptions, app_with_streams},
+    http::{Guards, HttpOptions},
 };
 use serde_json::json;
 use tempfile::tempdir;
@@ -22,7 +22,7 @@ fn counted(directory: &Path) -> (Server, impl Fn() -> [u64; 2]) {
     let mut server = Server::over(Box::new(log), None);
     let limits = StreamLimits::default();
     let streams = Streams::open(directory, EngineKind::Wasm, Options::new(), limits);
-    server.app = app_with_streams(
+    server.app = crate::server::router(
         Arc::clone(&server.engine),
         HttpOptions::for_records(1000),
         Arc::new(streams),

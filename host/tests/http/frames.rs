@@ -215,7 +215,7 @@ fn records_come_as_they_stand_in_the_stores(engine: &str) {
     let began = Instant::now();
     let waits = server.runtime.spawn(waits);
     thread::sleep(Duration::from_millis(100));
-    server.engine.append_batch(&[NewRecord::new("c")]).unwrap();
+    server.post(r#"{"record":{"value":"Yw=="}}"#);
     let answer = server.runtime.block_on(waits).unwrap().unwrap();
     assert!(
         began.elapsed() < Duration::from_secs(5),

@@ -14,7 +14,7 @@ use axum::{body::Bytes, extract::Request, middleware::map_request};
 use proglog::Options;
 use proglog_host::{
     EngineKind, StreamLimits, Streams, Token, Tokens,
-    http::{App, Guards, HttpOptions, app_with_streams},
+    http::{App, Guards, HttpOptions},
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -59,7 +59,7 @@ impl Live {
             Arc::clone(&server.engine),
             HttpOptions::for_records(100_000),
         );
-        server.app = app_with_streams(log, options, Arc::clone(&streams), Guards::default());
+        server.app = crate::server::router(log, options, Arc::clone(&streams), Guards::default());
         assert_eq!(server.status(request("PUT", STREAM, &[JSON], "")), 201);
         Self {
             server,
@@ -105,7 +105,7 @@ impl Live {
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let address = listener.local_addr().unwrap();
         let (log, streams) = (Arc::clone(&self.server.engine), Arc::clone(&self.streams));
-        let app = App::with_streams(log, HttpOptions::for_records(1), streams, Guards::default());
+        let app = App::new(log, HttpOptions::for_records(1), streams, Guards::default());
         runtime.spawn(app.serve(listener, std::future::pending(), Duration::ZERO));
         address
     }
@@ -133,7 +133,7 @@ fn readers_that_wait_in_a_final_gap_hold_no_threads() {
     });
     let (log, streams) = (Arc::clone(&live.server.engine), Arc::clone(&live.streams));
     live.server.app =
-        app_with_streams(log, HttpOptions::for_records(1), streams, guards).layer(authorize);
+        crate::server::router(log, HttpOptions::for_records(1), streams, guards).layer(authorize);
 
     // Different sizes keep the readers from sharing one read.
     let _waiting = Vec::from_iter((1..=THREADS_OF_A_TOKEN).map(|bytes| {

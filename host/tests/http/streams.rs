@@ -10,7 +10,7 @@ use axum::http::StatusCode;
 use proglog::Options;
 use proglog_host::{
     EngineKind, StreamLimits, Streams,
-    http::{Guards, HttpOptions, app_with_streams},
+    http::{Guards, HttpOptions},
 };
 use serde_json::{Value, json};
 
@@ -105,7 +105,7 @@ fn streams(directory: &Path, kind: EngineKind, limits: StreamLimits) -> Arc<Stre
 fn app(server: &Server, streams: &Arc<Streams>) -> axum::Router {
     let options = HttpOptions::for_records(100_000);
     let engine = Arc::clone(&server.engine);
-    app_with_streams(engine, options, Arc::clone(streams), Guards::default())
+    crate::server::router(engine, options, Arc::clone(streams), Guards::default())
 }
 
 const TEXT: (&str, &str) = ("content-type", "text/plain");
@@ -669,18 +669,18 @@ fn reading_goes_on_after_a_segment(engine: &str) {
 #[test]
 fn a_snapshot_takes_long_names_and_reports_a_stream_that_it_cannot_read() {
     let logs = Logs::new("native", StreamLimits::default());
-    let mut copy = Logs::new("native", StreamLimits::default());
     let long = format!("/v1/stream/{}", "X".repeat(200));
     for path in [&long, "/v1/stream/bad"] {
         logs.ask("PUT", path, &[TEXT], "kept");
     }
     std::fs::write(logs.directory.path().join("streams/bad/stream.json"), "{").unwrap();
-    let copied = proglog_host::snapshot_streams(logs.directory.path(), copy.directory.path());
-    assert!(copied.unwrap_err().to_string().contains("bad is invalid"));
-    for taken in [&logs, &copy] {
-        let again = proglog_host::snapshot_streams(logs.directory.path(), taken.directory.path());
-        assert!(again.unwrap_err().to_string().contains("has streams"));
-    }
+    let mut copy = Logs::new("native", StreamLimits::default());
+    let mut snapshot =
+        proglog_host::DirectoryCopy::begin(logs.directory.path(), copy.directory.path()).unwrap();
+    snapshot.copy_log().unwrap();
+    let copied = snapshot.copy_streams(&|_, _| ()).unwrap();
+    snapshot.finish().unwrap();
+    assert!(copied.damaged[0].to_string().contains("bad is invalid"));
     copy.restart();
     assert_eq!(copy.ask("GET", &long, &[], "").1, "kept");
 }

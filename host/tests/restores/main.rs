@@ -87,7 +87,7 @@ impl Round {
                 let mut archive = Vec::new();
                 write_archive(&root.join("new"), &mut archive, &|_, _| ()).map(|_| Some(archive))
             }
-            false => proglog_host::snapshot(&root.join("new"), &snapshot).map(|_| None),
+            false => take_snapshot(&root.join("new"), &snapshot).map(|_| None),
         };
         let (taken, was_snapshot_struck) = failing(calls.clone(), take);
         assert_eq!(logs(&root.join("new")).as_ref(), Some(&self.new), "{what}");
@@ -132,6 +132,14 @@ impl Round {
         }
         was_snapshot_struck || was_restore_struck
     }
+}
+
+fn take_snapshot(from: &Path, to: &Path) -> proglog_host::Result<()> {
+    let mut copy = proglog_host::DirectoryCopy::begin(from, to)?;
+    copy.add_manifest();
+    copy.copy_log()?;
+    copy.copy_streams(&|_, _| ())?;
+    copy.finish()
 }
 
 fn restore(snapshot: &Path, archive: Option<&[u8]>, server: &Path) -> proglog_host::Result<()> {

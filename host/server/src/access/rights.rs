@@ -80,13 +80,6 @@ impl Right {
 }
 
 impl Rights {
-    pub(super) fn to_create(streams: &[String]) -> Self {
-        Self {
-            create: streams.to_vec(),
-            ..Self::default()
-        }
-    }
-
     fn given(&self, right: Right) -> &[String] {
         match right {
             Right::Read => &self.read,

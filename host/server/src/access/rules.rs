@@ -85,18 +85,7 @@ impl Rules {
     }
 }
 
-/// Reads a rule with a malformed condition as version 0.3.0 did, in which all braces hold a claim's name.
 fn parse(rule: &str) -> Result<Vec<Term>, &'static str> {
-    parse_with_conditions(rule).or_else(|flaw| {
-        let parts = parse_pattern(rule).map_err(|_| flaw)?;
-        tracing::warn!(
-            "the rule {rule:?} {flaw}; until you correct it, it gives a right only if a claim has `=` in its name"
-        );
-        Ok(parts)
-    })
-}
-
-fn parse_with_conditions(rule: &str) -> Result<Vec<Term>, &'static str> {
     let (mut parts, mut rest) = (Vec::new(), rule);
     while let Some((name, value, after)) = condition(rest) {
         let is_padded = name.trim() != name || value.trim() != value;
@@ -287,6 +276,11 @@ mod tests {
             "{role!=a}*",
             "{role=a}{sub}/{org=b}",
             "news/{role=a}*",
+            "{role=a}",
+            "team/{role=a}/*",
+            "{role = a}news",
+            "{role=}news",
+            "{orgs.*=a}news",
         ] {
             assert!(rules(rule).is_err(), "{rule}");
         }

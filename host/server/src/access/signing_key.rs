@@ -21,8 +21,7 @@ use crate::{
 pub(crate) const FILE: &str = "signing-key.json";
 
 pub(super) struct SigningKey {
-    /// `None` for a server without streams, which makes no tokens.
-    file: Option<MetadataFile<KnownKey>>,
+    file: MetadataFile<KnownKey>,
     /// Held during a load, so that the threads that wait for it need no read of their own.
     loading: Mutex<()>,
 }
@@ -41,27 +40,26 @@ struct KeyFile {
 }
 
 impl SigningKey {
-    pub(super) fn new(home: Option<Home>) -> Self {
+    pub(super) fn new(home: Home) -> Self {
         Self {
-            file: home.map(MetadataFile::unread),
+            file: MetadataFile::unread(home),
             loading: Mutex::default(),
         }
     }
 
     /// Returns the key if it is in memory.
     pub(super) fn get(&self) -> Option<hmac::Key> {
-        let file = self.file.as_ref()?;
-        let known = Some(file.get()).filter(|it| it.era == file.home().era())?;
+        let known = Some(self.file.get()).filter(|it| it.era == self.file.home().era())?;
         Some(hmac::Key::new(hmac::HMAC_SHA256, &known.file.as_ref()?.key))
     }
 
     /// Loads the key into memory. If `creates` is set, durably replaces a missing or damaged key. Blocks.
     pub(super) fn load(&self, creates: bool) -> Result<()> {
         let _alone = lock(&self.loading);
-        match self.file.as_ref().filter(|_| self.get().is_none()) {
-            Some(file) if creates => file.update(KnownKey::create_if_missing),
-            Some(file) => file.refresh(),
-            None => Ok(()),
+        match self.get() {
+            None if creates => self.file.update(KnownKey::create_if_missing),
+            None => self.file.refresh(),
+            Some(_) => Ok(()),
         }
     }
 }

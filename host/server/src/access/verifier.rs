@@ -41,7 +41,7 @@ pub(crate) struct Verifier {
 
 impl Verifier {
     /// Creates a verifier. `home` stores the key that signs short-lived tokens.
-    pub(crate) fn new(tokens: Arc<Tokens>, home: Option<Home>) -> Arc<Self> {
+    pub(crate) fn new(tokens: Arc<Tokens>, home: Home) -> Arc<Self> {
         crypto::install();
         let threads = thread::available_parallelism().map_or(1, |it| it.get().div_ceil(2));
         Arc::new(Self {

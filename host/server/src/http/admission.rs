@@ -36,8 +36,11 @@ pub(super) fn admit(call: Call, handler: impl FnOnce(Call) -> Answer) -> Answer 
     let Some(caller) = &call.caller else {
         return handler(call);
     };
-    let tenant =
-        (call.server.tenants).of(&caller.tenant, caller.named_user(), call.server.quotas());
+    let tenant = (call.server.tenants).of(
+        &caller.tenant,
+        caller.named_user(),
+        call.server.streams.quotas(),
+    );
     let room = Room {
         free_connections,
         requests: (call.head.version > Version::HTTP_11).then_some(BUDGET.http2_requests_max),

@@ -4,121 +4,74 @@
 
 use std::{
     convert::Infallible,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use axum::{
-    Router,
     body::{Body, HttpBody},
     extract::Request,
     http::{HeaderValue, Method, header},
     response::{IntoResponse, Response},
-    routing::any,
 };
 use futures_util::future::{Either, FutureExt, ready};
-use tower::Service;
 use tracing::Level;
 
 use super::{
     Guards, HttpOptions, Server, access,
     call::Call,
     cors::{self, Grant},
-    page::File,
     routes::Target,
     socket::Lender,
 };
 use crate::{Engine, ServerError, Streams, metrics::METRICS};
 
-/// A server's routes, for use without additional routes or middleware.
-///
-/// It gives the same answers as the router of [`app_with_streams`](super::app_with_streams), but takes less processor
-/// time per request and per server-sent event.
+/// A server's routes.
 #[derive(Clone)]
 pub struct App {
-    handler: Handler,
+    server: Arc<Server>,
     /// Set if connections are encrypted.
     #[cfg(feature = "tls")]
     pub(super) tls: Option<Arc<super::Tls>>,
-}
-
-#[derive(Clone)]
-enum Handler {
-    Own(Arc<Server>),
-    /// A router of an embedding program, which may have layers.
-    Foreign(Router),
-}
-
-impl std::fmt::Debug for App {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("App").finish_non_exhaustive()
-    }
+    /// Takes the place of the routes in tests of connections.
+    #[cfg(test)]
+    pub(super) stand_in: Option<axum::Router>,
 }
 
 impl App {
-    /// Creates the app. See [`app_with_streams`](super::app_with_streams) for the arguments.
-    pub fn with_streams(
+    /// Serves the log of `engine` at `/`, and `streams` below `/v1/`. Answers only the requests that `guards` allow. The
+    /// log is shared, so that the caller can close it after serving.
+    pub fn new(
         engine: Arc<Box<dyn Engine>>,
         options: HttpOptions,
         streams: Arc<Streams>,
         guards: Guards,
     ) -> Self {
-        let server = Server::new(engine, options, Some(streams), guards);
-        Self::new(Handler::Own(server))
-    }
-
-    /// Lets caches reuse the messages of a stream for this many seconds without asking the server. Removed messages may
-    /// then be served for that long. The default is 0. If the server needs tokens, only private caches may store them.
-    #[must_use]
-    pub fn with_cache_seconds(self, seconds: u32) -> Self {
-        if let Handler::Own(server) = &self.handler {
-            server.cache_seconds.store(seconds, Relaxed);
-        }
-        self
-    }
-
-    /// Sets the response size limit for non-live reads from a stream's beginning. The default is 16 MiB. All other
-    /// reads are limited to 1 MiB, and a lower value of `bytes` is raised to that.
-    #[must_use]
-    pub fn with_catch_up_bytes_max(self, bytes: usize) -> Self {
-        if let Handler::Own(server) = &self.handler {
-            server.catch_up_bytes_max.store(bytes, Relaxed);
-        }
-        self
-    }
-
-    /// Lets the web page name the engine, as `--engine` does.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_engine_name(self, name: &'static str) -> Self {
-        if let Handler::Own(server) = &self.handler {
-            server.index.get_or_init(|| File::index(name));
-        }
-        self
-    }
-
-    pub(super) fn of(router: Router) -> Self {
-        Self::new(Handler::Foreign(router))
-    }
-
-    fn new(handler: Handler) -> Self {
         Self {
-            handler,
+            server: Server::new(engine, options, streams, guards),
             #[cfg(feature = "tls")]
             tls: None,
+            #[cfg(test)]
+            stand_in: None,
         }
     }
 
     /// Answers with status 503, without calling a route. Pages of the allowed origins can read the answer.
     pub(super) fn refuse(&self, request: &Request) -> Response {
         let mut response = ServerError::Busy.into_response();
-        if let Handler::Own(server) = &self.handler
-            && let Some(grant) = Grant::of(server, request.headers())
-        {
+        if let Some(grant) = Grant::of(&self.server, request.headers()) {
             grant.add_to(response.headers_mut());
         }
         METRICS.answered(Duration::ZERO, response.status().as_u16());
         response
+    }
+
+    /// Answers a request that has no connection, as in tests.
+    pub fn respond(
+        &self,
+        request: Request,
+    ) -> impl Future<Output = Result<Response, Infallible>> + use<> {
+        self.answer(request, None)
     }
 
     /// Answers a request. `lender` is set only for unencrypted HTTP/1 connections.
@@ -131,25 +84,18 @@ impl App {
         if self.tls.is_some() {
             request.extensions_mut().insert(super::forwarded::Encrypted);
         }
-        match &self.handler {
-            Handler::Own(server) => Either::Left(server.answer(request, lender.cloned())),
-            // A router needs no `poll_ready`. Box its large future, or every request would pay to move it.
-            Handler::Foreign(router) => Either::Right(Box::pin(router.clone().call(request))),
+        #[cfg(test)]
+        if let Some(router) = self.stand_in.clone() {
+            return Either::Right(Box::pin(tower::ServiceExt::oneshot(router, request)));
         }
+        let answer = self.server.answer(request, lender.cloned());
+        #[cfg(test)]
+        let answer = Either::Left(answer);
+        answer
     }
 }
 
 impl Server {
-    /// Returns a router that calls [`Server::answer`]. Registers every path, so the router can be merged and nested.
-    pub(super) fn into_router(self: Arc<Self>) -> Router {
-        let paths = self.routes.paths.clone();
-        let answer = any(move |request| self.answer(request, None));
-        let router = (paths.iter()).fold(Router::new(), |router, path| {
-            router.route(path, answer.clone())
-        });
-        router.fallback_service(answer)
-    }
-
     fn answer(
         self: &Arc<Self>,
         mut request: Request,
@@ -189,7 +135,7 @@ impl Server {
         let answer = match host.or_else(|error| is_probe().then_some(()).ok_or(error)) {
             Err(error) => at_once(error.into_response()),
             Ok(()) if request.method() == Method::OPTIONS && grant.is_some() => {
-                at_once(cors::preflight(self))
+                at_once(cors::preflight())
             }
             Ok(()) => match self.routes.find(&request) {
                 Target::Route(route, params) => {

@@ -90,7 +90,7 @@ impl Call {
     }
 
     pub(super) fn stream(&self) -> Outcome<Arc<Stream>> {
-        self.server.streams()?.get(self.name())
+        self.server.streams.get(self.name())
     }
 
     /// Returns the log that the path names, and its stream (`None` for the log at `/`). Resets the log's idle time.
@@ -119,7 +119,7 @@ impl Call {
     {
         let (server, name) = (Arc::clone(&self.server), self.name().to_owned());
         async move {
-            Arc::clone(server.streams()?)
+            Arc::clone(&server.streams)
                 .with_claim(name, &server.calls, work)
                 .await
         }
@@ -140,7 +140,7 @@ impl Call {
     /// Returns the write rules and the caller. Returns `None` unless the caller is a user and the path names a stream.
     pub(super) fn write_rules(&self) -> Option<(&WriteRules, &Arc<Caller>)> {
         let user = (self.caller.as_ref()).filter(|it| it.is_user() && !self.name().is_empty())?;
-        Some((&self.server.streams.as_ref()?.write_rules, user))
+        Some((&self.server.streams.write_rules, user))
     }
 
     /// Returns the author header to add to each record, if the caller is a user and the stream records authors.
@@ -183,7 +183,7 @@ impl Call {
 
     /// Fails if a header that a stream would store is too large.
     pub(super) fn check_stored_headers(&self) -> Outcome<()> {
-        let bytes_max = self.server.quotas().header_bytes_max;
+        let bytes_max = self.server.streams.quotas().header_bytes_max;
         let mut large =
             (self.head.headers.iter()).filter(|(_, value)| value.len() as u64 > bytes_max);
         let Some((name, _)) = large.find(|(name, _)| STORED_HEADERS.contains(&name.as_str()))
@@ -199,7 +199,7 @@ impl Call {
     /// Refreshes the storage usage of the stream's owner before the quota check of an append.
     /// Borrows mutably only because a `Call` is not `Sync`.
     pub(super) async fn review(&mut self, stream: &Stream, bytes: usize) -> Outcome<()> {
-        let (streams, calls) = (self.server.streams()?, &self.server.calls);
+        let (streams, calls) = (&self.server.streams, &self.server.calls);
         streams.review_for_append(stream, bytes as u64, calls).await
     }
 

@@ -44,7 +44,7 @@ pub(super) fn answer(call: Call, fresh: Fresh, handler: fn(Call) -> Answer) -> A
         with_metadata: fresh == Fresh::Metadata,
         ..Need::end()
     };
-    let pin = (call.server.streams.as_ref()).and_then(|it| it.pin(call.name()));
+    let pin = call.server.streams.pin(call.name());
     let confirmed = confirm(&call.server, call.name(), need);
     Box::pin(async move {
         let _pin = pin;
@@ -61,12 +61,12 @@ pub(super) fn answer(call: Call, fresh: Fresh, handler: fn(Call) -> Answer) -> A
 
 /// Returns whether a log needs no confirmation. A single server only has to have the stream in memory.
 fn is_current(server: &Server, name: &str, is_use: bool) -> bool {
-    (server.streams.as_ref()).is_none_or(|it| match &it.ownership {
+    match &server.streams.ownership {
         Ownership::Standalone(standalone) => {
             name.is_empty() || !standalone.lookup.must_load(name, is_use)
         }
         Ownership::Clustered(_) => false,
-    })
+    }
 }
 
 /// Confirms a stream, or the log at `/` if `name` is empty.
@@ -87,7 +87,7 @@ pub(super) fn confirm(
             let root = server.root.clustered()?;
             return root.share_confirmation(need, confirm).await;
         }
-        let streams = match &server.streams()?.ownership {
+        let streams = match &server.streams.ownership {
             Ownership::Standalone(standalone) => {
                 let standalone = Arc::clone(standalone);
                 let load = move || standalone.lifecycle.load(&name, need.is_use);

@@ -66,14 +66,13 @@ impl Grant {
     }
 }
 
-pub(super) fn preflight(server: &Server) -> Response {
-    let (methods, names) = match server.streams {
-        Some(_) => ("GET,HEAD,POST,PUT,PATCH,DELETE", ALLOWED.as_str()),
-        None => ("GET,POST", "content-type"),
-    };
+pub(super) fn preflight() -> Response {
     [
-        (header::ACCESS_CONTROL_ALLOW_METHODS, methods),
-        (header::ACCESS_CONTROL_ALLOW_HEADERS, names),
+        (
+            header::ACCESS_CONTROL_ALLOW_METHODS,
+            "GET,HEAD,POST,PUT,PATCH,DELETE",
+        ),
+        (header::ACCESS_CONTROL_ALLOW_HEADERS, ALLOWED.as_str()),
         (header::ACCESS_CONTROL_MAX_AGE, PREFLIGHT_AGE),
         (ALLOW_PRIVATE_NETWORK, "true"),
     ]

@@ -95,7 +95,7 @@ pub(super) async fn create(mut call: Call) -> Outcome<Response> {
     call.check_stored_headers()?;
     let mut create = create_request(&call.head.headers)?;
     if create.retention.compact_tombstone_seconds.is_some()
-        && !call.server.streams()?.home().backend.can_rewrite()
+        && !call.server.streams.home().backend.can_rewrite()
     {
         let message =
             "NATS cannot compact a stream; leave out Stream-Compact, and store summaries instead";
@@ -115,9 +115,9 @@ pub(super) async fn create(mut call: Call) -> Outcome<Response> {
     let is_json = match (&create.content_type, source) {
         (Some(given), _) => media_type(given) == "application/json",
         (None, Some(source)) => {
-            let _pin = call.server.streams()?.pin(source);
+            let _pin = call.server.streams.pin(source);
             clustered::confirm(&call.server, source, Need::end()).await?;
-            (call.server.streams()?.get(source)).is_ok_and(|it| it.is_json)
+            (call.server.streams.get(source)).is_ok_and(|it| it.is_json)
         }
         (None, None) => false,
     };
@@ -141,7 +141,7 @@ pub(super) async fn create(mut call: Call) -> Outcome<Response> {
     create.owner = tenant::key().map(OwnerKey);
     let name = call.name().to_owned();
     let (streams, threads) = (
-        Arc::clone(call.server.streams()?),
+        Arc::clone(&call.server.streams),
         Arc::clone(&call.server.calls),
     );
     let created = streams.create(name, create, memory, threads);
@@ -187,7 +187,7 @@ pub(super) async fn delete(call: Call) -> Outcome<Response> {
     // Report a missing stream in preference to an invalid condition.
     let ends = ends.or_else(|error| call.stream().and(Err(error)))?;
     let name = call.name().to_owned();
-    let streams = Arc::clone(call.server.streams()?);
+    let streams = Arc::clone(&call.server.streams);
     streams.delete(name, ends, &call.server.calls).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

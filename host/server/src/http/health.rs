@@ -38,7 +38,7 @@ pub(super) async fn health_of(server: &Server) -> Outcome<Health> {
     static THREADS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(16)));
     let (log, streams) = (Arc::clone(&server.root), server.streams.clone());
     blocking::run(&THREADS, move || {
-        let conditions = streams.as_ref().map(|it| it.conditions());
+        let conditions = streams.conditions();
         // If the engine has no health check, use the result of the last append.
         let failure = log
             .inspect(|engine, _| Ok(engine.check()))?
@@ -52,15 +52,14 @@ pub(super) async fn health_of(server: &Server) -> Outcome<Health> {
             // Ignore a replaced server directory if there are no streams: the log at `/` tracks its own directory.
             .or_else(|| {
                 streams
-                    .filter(|it| it.has_any())?
-                    .check_not_replaced()
-                    .err()
+                    .has_any()
+                    .then(|| streams.check_not_replaced().err())?
             });
         log.inspect(|engine, bounds| {
             Ok(Health {
                 status: if failure.is_none() { "ok" } else { "failed" },
                 error: failure.map(|it| it.to_string()),
-                conditions: conditions.unwrap_or_default(),
+                conditions,
                 lowest_offset: bounds.lowest,
                 next_offset: bounds.next,
                 durable_offset: engine.durable_offset()?,
@@ -114,7 +113,7 @@ pub(super) async fn metrics(call: Call) -> Outcome<Response> {
     let text = move |log: &ServedLog| {
         let (next, durable) =
             log.inspect(|engine, _| Ok((engine.next_offset()?, engine.durable_offset()?)))?;
-        streams.inspect(|it| it.update_metrics());
+        streams.update_metrics();
         Ok(METRICS.text(next.0, durable.0))
     };
     let text = call.server.root.call(text).await?;

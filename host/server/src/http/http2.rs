@@ -292,29 +292,15 @@ impl HttpBody for Pieces {
 mod tests {
     use std::iter;
 
-    use proglog::Options;
-
     use super::*;
-    use crate::{
-        EngineKind, Mode, StreamLimits, Streams,
-        http::{Guards, HttpOptions},
-    };
+    use crate::http::test_server::TestServer;
 
     #[tokio::test]
     async fn a_page_of_an_allowed_origin_can_read_the_refusal_at_the_limit() {
         static NO_PLACES: Semaphore = Semaphore::const_new(0);
-        let (directory, origin) = (tempfile::tempdir().unwrap(), "https://app.example");
-        let (path, kind) = (directory.path(), EngineKind::Native);
-        let engine = crate::open(kind, path, Mode::Write, Options::new()).unwrap();
-        let streams = Streams::open(path, kind, Options::new(), StreamLimits::default());
-        let mut options = HttpOptions::for_records(1000);
-        options.allowed_origins.push(origin.parse().unwrap());
-        let app = App::with_streams(
-            Arc::new(engine),
-            options,
-            Arc::new(streams),
-            Guards::default(),
-        );
+        let (mut server, origin) = (TestServer::new(), "https://app.example");
+        server.options.allowed_origins.push(origin.parse().unwrap());
+        let app = server.app();
 
         let requests = Arc::<Requests>::default();
         let _running = Vec::from_iter(iter::from_fn(|| requests.begin(&NO_PLACES)));

@@ -57,8 +57,7 @@ pub(super) fn is_wanted(call: &Call) -> bool {
 
 /// Answers with `index.html`, which shares the path `/` with the REST API.
 pub(super) async fn index(call: Call) -> Response {
-    let index = call.server.index.get_or_init(|| File::index(""));
-    let mut response = index.answer(&call.head.headers).await;
+    let mut response = call.server.index.answer(&call.head.headers).await;
     // The same path returns JSON to clients that do not accept HTML.
     add_vary(response.headers_mut(), header::ACCEPT.into());
     response

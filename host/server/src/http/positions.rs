@@ -3,14 +3,14 @@
 use std::collections::HashSet;
 
 use axum::response::Response;
-use proglog_engine::{numbers::FilesVersion, wire::without_bom};
+use proglog_engine::wire::without_bom;
 
 use super::{
     call::{Call, append_memory},
     json,
 };
 use crate::{
-    Home, Outcome, ServerError,
+    Outcome, ServerError,
     log::{Messages, ServedLog},
     metadata::positions,
     storage::home::until_won,
@@ -19,7 +19,7 @@ use crate::{
 pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
     let (log, stream) = call.log()?;
     let owner = call.owner();
-    let now_ms = call.server.streams()?.wall_ms();
+    let now_ms = call.server.streams.wall_ms();
     let body = call.records_body().await?;
     // Positions use up the quota of the stream's creator. Ask as for an append: backends refuse unknown actions.
     let mut objection = None;
@@ -52,7 +52,7 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
     let exchange = move |log: &ServedLog| -> Outcome<_> {
         // Block cuts and other position exchanges, but not appends.
         let _alone = log.pause_maintenance();
-        let version = log.home().map_or(Ok(FilesVersion(0)), Home::version)?;
+        let version = log.home().version()?;
         // Refresh the log after reading the version, so that its end is at least as new as `positions.json`.
         log.confirm_now(false)?;
         let (response, changed) = log.inspect(|engine, _| {

@@ -165,10 +165,10 @@ pub(super) async fn store(mut call: Call) -> Outcome<Response> {
         Given::Number(offset) => Offset(offset.0).into(),
         Given::Text(text) => parse_cursor(&text)?,
     };
-    let now_ms = call.server.streams()?.wall_ms();
+    let now_ms = call.server.streams.wall_ms();
     let quota = ReaderQuota {
         tenant: tenant::key(),
-        quotas: *call.server.quotas(),
+        quotas: *call.server.streams.quotas(),
     };
     log.call(move |log| store_position(log, name, cursor, now_ms, quota))
         .await?;

@@ -281,7 +281,7 @@ pub(super) async fn remove(call: Call) -> Outcome<Response> {
         let keeps_state = may_lose_state && query.flag_or("keep_state", true)?;
         query.end().map(|()| (removal, keeps_state))
     };
-    let (streams, caller) = (call.server.streams()?.clone(), call.caller.clone());
+    let (streams, caller) = (call.server.streams.clone(), call.caller.clone());
     let asked = (call.log(), parse(&call));
     let ((log, stream), (removal, keeps_state)) = match asked {
         (

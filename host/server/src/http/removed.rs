@@ -31,7 +31,7 @@ struct Page<'a> {
 }
 
 pub(super) async fn list(call: Call) -> Outcome<Response> {
-    let (streams, caller) = (Arc::clone(call.server.streams()?), call.caller.clone());
+    let (streams, caller) = (Arc::clone(&call.server.streams), call.caller.clone());
     streams.check_not_replaced()?;
     let names = ["prefix", "after", "limit"];
     let mut query = Query::parse_only(call.head.uri.query().unwrap_or_default(), &names)?;

@@ -68,7 +68,6 @@ macro_rules! routes {
     };
 }
 
-/// The routes below `/v1/` exist only on a server with streams.
 const REST: &[Route] = routes! {
     GET    "/"                               READ           Log      Nothing  book::read,        "Read a record";
     POST   "/"                               APPEND         Any      Nothing  book::append,      "Append a record";
@@ -141,7 +140,6 @@ async fn describe(_: Call) -> Outcome<Response> {
 /// Finds the route of a request.
 pub(super) struct Routes {
     places: matchit::Router<Place>,
-    pub(super) paths: Vec<String>,
 }
 
 /// The target of a path: its routes, or a file of the web page.
@@ -157,11 +155,9 @@ pub(super) enum Target {
 }
 
 impl Routes {
-    pub(super) fn new(has_streams: bool) -> Self {
+    pub(super) fn new() -> Self {
         let mut routes = BTreeMap::<String, Vec<_>>::new();
-        for route in
-            (REST.iter().chain(GRPC)).filter(|it| has_streams || !it.path.starts_with("/v1/"))
-        {
+        for route in REST.iter().chain(GRPC) {
             route
                 .paths()
                 .for_each(|path| routes.entry(path).or_default().push(route));
@@ -170,15 +166,14 @@ impl Routes {
             .into_iter()
             .map(|(path, it)| (path, Place::Routes(it)));
         let files = page::files().map(|(path, it)| (path.to_owned(), Place::File(it)));
-        let (mut places, mut paths) = (matchit::Router::new(), Vec::new());
+        let mut places = matchit::Router::new();
         for (path, place) in routes.chain(files) {
             assert!(
                 places.insert(&path, place).is_ok(),
                 "two routes have {path}"
             );
-            paths.push(path);
         }
-        Self { places, paths }
+        Self { places }
     }
 
     pub(super) fn find(&self, request: &Request) -> Target {
@@ -245,7 +240,7 @@ impl Route {
     /// Checks the request's rights, and returns the future of its answer.
     pub(super) fn answer(&'static self, call: Call) -> impl Future<Output = Response> + use<> {
         let is_guarded = call.server.tokens.is_some();
-        let streams = (call.server.streams.clone()).filter(|_| self.path.starts_with("/v1/"));
+        let streams = (self.path.starts_with("/v1/")).then(|| call.server.streams.clone());
         let is_bearer = is_guarded && access::is_bearer(&call.head);
         // Move `call` into the handler's future here: capturing it in the `async` block would copy it again.
         let answer = self

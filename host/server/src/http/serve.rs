@@ -2,7 +2,6 @@
 
 use std::{io, pin::Pin, sync::Arc, time::Duration};
 
-use axum::Router;
 use tokio::{
     net::{TcpListener, TcpStream},
     pin, select,
@@ -33,39 +32,9 @@ const HANDSHAKE_WAIT: Duration = Duration::from_secs(10);
 /// after the request to stop, and the log must be closed by then.
 pub const GRACE: Duration = Duration::from_secs(6);
 
-/// Serves `app` until `stop` completes, then gives the running requests at most `grace` to finish. Returns whether all
-/// of them finished.
-///
-/// # Errors
-///
-/// None: if a connection cannot be accepted, the server tries again.
-pub async fn serve(
-    listener: TcpListener,
-    app: Router,
-    stop: impl Future<Output = ()>,
-    grace: Duration,
-) -> bool {
-    App::of(app).serve(listener, stop, grace).await
-}
-
-/// Serves `app` like [`serve`], over encrypted connections.
-///
-/// # Errors
-///
-/// None, as for [`serve`].
-#[cfg(feature = "tls")]
-pub async fn serve_tls(
-    listener: TcpListener,
-    tls: Arc<super::Tls>,
-    app: Router,
-    stop: impl Future<Output = ()>,
-    grace: Duration,
-) -> bool {
-    App::of(app).serve_tls(listener, tls, stop, grace).await
-}
-
 impl App {
-    /// Serves the routes like [`serve`].
+    /// Serves the routes until `stop` completes, then gives the running requests at most `grace` to finish. Returns
+    /// whether all of them finished.
     pub async fn serve(
         self,
         listener: TcpListener,
@@ -79,7 +48,7 @@ impl App {
         serve_within(limits, listener, self, stop, grace).await
     }
 
-    /// Serves the routes like [`serve_tls`].
+    /// Like [`App::serve`], over encrypted connections.
     #[cfg(feature = "tls")]
     pub async fn serve_tls(
         mut self,
@@ -143,7 +112,7 @@ async fn serve_within(
 }
 
 /// Answers the requests of a connection. The future is boxed so that it is compiled once in this crate, not in each
-/// caller of [`serve`] at that caller's optimisation level.
+/// caller of [`App::serve`] at that caller's optimisation level.
 fn serve_connection(
     stream: Pin<Box<TimeoutStream<Socket>>>,
     app: App,
@@ -239,9 +208,15 @@ mod tests {
     };
 
     use super::{App, Limits, serve_within};
-    use crate::limits::budget::Charged;
+    use crate::{http::test_server::TestServer, limits::budget::Charged};
 
     const CONNECTIONS: u32 = 3;
+
+    fn serving(router: Router) -> App {
+        let mut app = TestServer::new().app();
+        app.stand_in = Some(router);
+        app
+    }
 
     async fn ask(address: std::net::SocketAddr, path: &str) -> TcpStream {
         let mut client = TcpStream::connect(address).await.unwrap();
@@ -256,7 +231,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let mut client = TcpStream::connect(address).await.unwrap();
         let never = std::future::pending();
-        tokio::spawn(super::serve(listener, Router::new(), never, Duration::ZERO));
+        tokio::spawn(serving(Router::new()).serve(listener, never, Duration::ZERO));
         // Retry on timeout: tokio's paused clock jumps to the next timer even if a socket is about to be ready.
         for _ in 0..1000 {
             if let Ok(read) = timeout(Duration::from_secs(1), client.read(&mut [0])).await {
@@ -279,7 +254,7 @@ mod tests {
             .route("/small", get(move || async move { charged(5000) }));
         let (client, server) = tokio::io::duplex(1 << 20);
         let (_stop, watcher) = tokio::sync::watch::channel(());
-        let server = tokio::spawn(super::answer(Box::new(server), None, App::of(app), watcher));
+        let server = tokio::spawn(super::answer(Box::new(server), None, serving(app), watcher));
         let mut builder = h2::client::Builder::new();
         let builder = builder.initial_window_size(2000);
         let (mut client, connection) = builder.handshake::<_, Bytes>(client).await.unwrap();
@@ -315,7 +290,7 @@ mod tests {
         });
         let (client, server) = tokio::io::duplex(1 << 20);
         let (_stop, watcher) = tokio::sync::watch::channel(());
-        tokio::spawn(super::answer(Box::new(server), None, App::of(app), watcher));
+        tokio::spawn(super::answer(Box::new(server), None, serving(app), watcher));
         let (mut client, connection) = h2::client::handshake(client).await.unwrap();
         tokio::spawn(connection);
         let mut is_complete = async |end: fn(&mut h2::SendStream<Bytes>)| {
@@ -358,7 +333,7 @@ mod tests {
         let server = tokio::spawn(serve_within(
             limits,
             listener,
-            App::of(app),
+            serving(app),
             stopped,
             Duration::ZERO,
         ));

@@ -43,7 +43,7 @@ pub(crate) struct ServedLog {
     pub(super) this: Weak<Self>,
     /// The name of this log in diagnostic messages.
     pub(super) label: String,
-    home: Option<Home>,
+    home: Home,
     sharing: Sharing,
     pub(super) queue: Queue<Job>,
     /// Held during a commit, and while the log is opened, recovered or closed.
@@ -70,10 +70,10 @@ impl ServedLog {
     pub(crate) fn shared(
         engine: Arc<Box<dyn Engine>>,
         policy: Box<dyn Policy>,
-        home: Option<Home>,
+        home: Home,
     ) -> Arc<Self> {
         let (label, resting) = ("the log at /".to_owned(), Resting::new(false));
-        let sharing = match home.as_ref().is_some_and(Home::is_joined) {
+        let sharing = match home.is_joined() {
             true => Sharing::Clustered(Peers::new(None, || None)),
             false => Sharing::Standalone(None),
         };
@@ -84,7 +84,7 @@ impl ServedLog {
     pub(crate) fn held_back(home: Home, member: Membership) -> Arc<Self> {
         let (label, policy) = (home.to_string(), Box::new(NoPolicy));
         let (resting, sharing) = (Resting::new(false), Sharing::Standalone(Some(member)));
-        let log = Self::new(label, policy, None, Some(home), resting, sharing);
+        let log = Self::new(label, policy, None, home, resting, sharing);
         lock(&log.writer).fail(&Error::new(
             ErrorKind::Io,
             "it could not be read at the start",
@@ -97,7 +97,7 @@ impl ServedLog {
         label: String,
         policy: Box<dyn Policy>,
         shared: Option<Arc<Box<dyn Engine>>>,
-        home: Option<Home>,
+        home: Home,
         resting: Resting,
         sharing: Sharing,
     ) -> Arc<Self> {
@@ -152,9 +152,9 @@ impl ServedLog {
         self.as_clustered().is_some()
     }
 
-    /// Returns where the log's metadata is kept. `None` on a server without streams.
-    pub(crate) fn home(&self) -> Option<&Home> {
-        self.home.as_ref()
+    /// Returns where the log's metadata is kept.
+    pub(crate) fn home(&self) -> &Home {
+        &self.home
     }
 
     pub(crate) fn view(&self) -> &Published {
@@ -421,7 +421,7 @@ impl Drop for ServedLog {
 }
 
 impl LeavingLog for ServedLog {
-    fn home(&self) -> Option<&Home> {
+    fn home(&self) -> &Home {
         Self::home(self)
     }
 

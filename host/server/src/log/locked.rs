@@ -153,7 +153,7 @@ impl<'a> LockedLog<'a> {
     /// touches its files again.
     fn store_tail(&mut self, engine: &dyn Engine) -> Outcome<()> {
         let tail = self.log.view().borrow().tail.clone();
-        let home = self.log.home().ok_or(ServerError::Bug)?;
+        let home = self.log.home();
         if let Err(error) = tail.store(engine, home) {
             self.writer.fail(&error);
             self.drop_engine();

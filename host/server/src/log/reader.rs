@@ -45,7 +45,7 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(view: Published, home: Option<Home>) -> Self {
+    pub(super) fn new(view: Published, home: Home) -> Self {
         Self {
             view,
             positions: Readers::new(home),

@@ -95,9 +95,6 @@ pub struct FollowerRequest {
     pub is_loading: bool,
 }
 
-/// The name of [`FollowerRequest`] in earlier releases, kept for compatibility.
-pub type Request = FollowerRequest;
-
 /// The response to a follower.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -125,24 +122,15 @@ type Files = BTreeMap<String, FilePosition>;
 
 /// Brings the checkpoint in `home` up to date, stores the request's positions durably, and answers the request. The
 /// caller must be the log's writer. Without a `home`, searches the whole log and stores nothing.
+/// `state` is the producer state that a server has saved.
 ///
 /// # Errors
 ///
 /// [`ErrorKind::InvalidArgument`] for an invalid position, and the errors of reading the log and writing the file.
-pub fn exchange(
-    log: &dyn Engine,
-    home: Option<&Home>,
-    request: FollowerRequest,
-    now_ms: u64,
-) -> Result<Response> {
-    exchange_with(log, None, home, request, now_ms)
-}
-
-/// Like [`exchange`], but also uses `state`, the producer state that a server has saved.
-pub(crate) fn exchange_with(
+pub(crate) fn exchange(
     log: &dyn Engine,
     state: Option<&State>,
-    home: Option<&Home>,
+    home: &Home,
     request: FollowerRequest,
     now_ms: u64,
 ) -> Result<Response> {
@@ -153,7 +141,7 @@ pub(crate) fn exchange_with(
     let (response, changed) = update(log, state, end, home, request, now_ms, &|id| {
         Some(id.into())
     })?;
-    if let Some((home, changed)) = home.zip(changed) {
+    if let Some(changed) = changed {
         home.write_json(FILE, &changed)?;
     }
     Ok(response)
@@ -165,7 +153,7 @@ pub(crate) fn update(
     log: &dyn Engine,
     state: Option<&State>,
     end: Offset,
-    home: Option<&Home>,
+    home: &Home,
     request: FollowerRequest,
     now_ms: u64,
     stored_id: &dyn Fn(&str) -> Option<Vec<u8>>,
@@ -174,7 +162,7 @@ pub(crate) fn update(
     for file in &request.files {
         file.check(key_of(&file.id).is_some())?;
     }
-    let stored = home.map_or(Ok(None), read)?;
+    let stored = read(home)?;
     let is_new = stored.is_none();
     let stored = stored.unwrap_or_default();
     let by_key = |it: &FilePosition| (it.key().to_owned(), it.clone());

@@ -88,7 +88,7 @@ impl Server {
         let streams = streams.with_write_rules(rules);
         let streams = Arc::new(streams.with_removed_kept(Duration::from_millis(KEPT_MS)));
         let http = HttpOptions::for_records(RECORD_BYTES_MAX);
-        let app = App::with_streams(Arc::clone(&root), http, Arc::clone(&streams), guards);
+        let app = App::new(Arc::clone(&root), http, Arc::clone(&streams), guards);
         drop(entered);
         Ok(Self {
             runtime,

@@ -124,9 +124,7 @@ impl Registry {
         let Some(log) = log.upgrade() else {
             return ServerError::NoSuchStream;
         };
-        if let Some(home) = log.home() {
-            self.claims.wait_for(home).await;
-        }
+        self.claims.wait_for(log.home()).await;
         match log.is_deleted() {
             true => ServerError::NoSuchStream,
             false => error,

@@ -73,7 +73,7 @@ impl Streams {
             is_clock_doubted: false,
             bytes_since_retention: 0,
         });
-        let log = ServedLog::shared(engine, policy, Some(self.home().clone()));
+        let log = ServedLog::shared(engine, policy, self.home().clone());
         *lock(&self.root) = Arc::downgrade(&log);
         log
     }

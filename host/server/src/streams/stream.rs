@@ -156,7 +156,7 @@ impl Stream {
                     Sharing::Clustered(Peers::new(Some(groups.seat()), step))
                 }
             };
-            let (label, home) = (format!("stream {name:?}"), Some(self.file.home().clone()));
+            let (label, home) = (format!("stream {name:?}"), self.file.home().clone());
             ServedLog::new(label, policy, None, home, self.resting, sharing)
         })
     }

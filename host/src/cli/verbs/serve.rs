@@ -40,7 +40,7 @@ use tokio::{
 use self::{
     log_format::{LogFormat, LogLevel, log_without_waiting},
     memory::{default_memory, parse_memory},
-    origins::{origin_warning, parse_origin},
+    origins::parse_origin,
     quotas::QuotaArgs,
     retention::RetentionArgs,
     tokens::TokenArgs,
@@ -246,9 +246,6 @@ impl Serve {
                 ),
             )
         })?;
-        for warning in self.allowed_origins.iter().filter_map(origin_warning) {
-            note(&warning);
-        }
         let tokens = self.tokens.open()?.map(Arc::new);
         let rules = self.write_rules.open(tokens.is_some());
         let rules = rules.and_then(|it| self.retention.add_defaults(it));
@@ -314,11 +311,7 @@ impl Serve {
         let (tokens, certificate) = (guards.tokens.clone(), tls.clone());
         let reload = move || reload(tokens.as_deref(), certificate.as_deref());
         let (log_of_app, streams_of_app) = (Arc::clone(&log), Arc::clone(&streams));
-        let app = App::with_streams(log_of_app, self.http_options(), streams_of_app, guards);
-        let app = app.with_engine_name(self.engine.directory(&self.dir).engine_name());
-        let app = app.with_cache_seconds(self.cache_seconds);
-        let app =
-            app.with_catch_up_bytes_max(self.catch_up_bytes_max.try_into().unwrap_or(usize::MAX));
+        let app = App::new(log_of_app, self.http_options(), streams_of_app, guards);
         // Run each periodic job in its own task, so that one blocked job cannot delay the others.
         tokio::spawn(async move {
             loop {
@@ -385,6 +378,9 @@ impl Serve {
             options.body_bytes_max = usize::try_from(bytes).unwrap_or(usize::MAX);
         }
         options.allowed_origins.clone_from(&self.allowed_origins);
+        options.cache_seconds = self.cache_seconds;
+        options.catch_up_bytes_max = self.catch_up_bytes_max.try_into().unwrap_or(usize::MAX);
+        options.engine_name = self.engine.directory(&self.dir).engine_name();
         options
     }
 

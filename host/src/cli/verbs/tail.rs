@@ -205,15 +205,12 @@ impl Tail {
     }
 }
 
-/// Parses the number of records. Warns of `+N`, which Unix `tail` reads as "from line N on".
+/// Parses the number of records. Refuses `+N`, which Unix `tail` reads as "from line N on".
 fn parse_count(text: &str) -> Result<u64, String> {
-    let count = parse_number(text)?;
-    if text.starts_with('+') {
-        note(&format!(
-            "-n {text} counts from the end; to begin at a record, give its offset as --from, the first being 0"
-        ));
+    match text.starts_with('+') {
+        true => Err("to begin at a record, give its offset as --from, the first being 0".into()),
+        false => parse_number(text),
     }
-    Ok(count)
 }
 
 /// Returns the offset at which the last `count` records begin, like the server's `last` query parameter.

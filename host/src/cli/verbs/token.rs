@@ -128,7 +128,7 @@ impl NewToken {
         let mut further = Rights::default();
         further.create.clone_from(&self.create);
         further.summarize.clone_from(&self.summarize);
-        Tokens::add_with_rights(&self.file, &token, &further, self.another)
+        Tokens::add(&self.file, &token, &further, self.another)
             .map_err(|error| Failure::new("invalid_argument", error))?;
         Ok(secret)
     }

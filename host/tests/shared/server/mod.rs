@@ -12,8 +12,8 @@ use axum::{
 };
 use proglog::Options;
 use proglog_host::{
-    Engine, EngineKind, Mode,
-    http::{HttpOptions, app},
+    Engine, EngineKind, Mode, StreamLimits, Streams,
+    http::{App, Guards, HttpOptions},
     open,
 };
 use serde_json::Value;
@@ -28,6 +28,19 @@ pub(crate) struct Server {
     log: Option<(EngineKind, TempDir)>,
     pub(crate) engine: Arc<Box<dyn Engine>>,
     pub(crate) runtime: tokio::runtime::Runtime,
+    /// The directory of the streams, unless a test gives `app` its own.
+    streams: TempDir,
+}
+
+/// Returns a service that answers requests as a server of these logs does.
+pub(crate) fn router(
+    log: Arc<Box<dyn Engine>>,
+    options: HttpOptions,
+    streams: Arc<Streams>,
+    guards: Guards,
+) -> Router {
+    let app = App::new(log, options, streams, guards);
+    Router::new().fallback(move |request| app.respond(request))
 }
 
 impl Server {
@@ -44,19 +57,36 @@ impl Server {
         let directory = tempdir().unwrap();
         let log = open(kind, directory.path(), Mode::Write, options).unwrap();
         let mut server = Self::over(log, Some((kind, directory)));
-        server.app = app(Arc::clone(&server.engine), http);
+        server.app = router(
+            Arc::clone(&server.engine),
+            http,
+            server.streams(),
+            Guards::default(),
+        );
         server
     }
 
     pub(crate) fn over(engine: Box<dyn Engine>, log: Option<(EngineKind, TempDir)>) -> Self {
-        let engine = Arc::new(engine);
-        let app = app(Arc::clone(&engine), HttpOptions::for_records(1000));
-        Self {
-            app,
+        let mut server = Self {
+            app: Router::new(),
             log,
-            engine,
+            engine: Arc::new(engine),
             runtime: tokio::runtime::Runtime::new().unwrap(),
-        }
+            streams: tempdir().unwrap(),
+        };
+        let (log, options) = (Arc::clone(&server.engine), HttpOptions::for_records(1000));
+        server.app = router(log, options, server.streams(), Guards::default());
+        server
+    }
+
+    pub(crate) fn streams(&self) -> Arc<Streams> {
+        let (path, limits) = (self.streams.path(), StreamLimits::default());
+        Arc::new(Streams::open(
+            path,
+            EngineKind::Native,
+            Options::new(),
+            limits,
+        ))
     }
 
     /// Returns a `Failing` slot and a server. While the slot holds an error, appends fail with that error.

@@ -44,7 +44,7 @@ const SEQ_MAX: u64 = (1 << 53) - 1;
 pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     // Read the body first: refusing a request with an unread body would close the connection.
     let body = call.records_body().await?;
-    let streams = call.server.streams()?;
+    let streams = &call.server.streams;
     let standalone = match &streams.ownership {
         Ownership::Standalone(standalone) => standalone,
         Ownership::Clustered(joined) => {

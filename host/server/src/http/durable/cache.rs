@@ -1,6 +1,6 @@
 //! HTTP caching of a stream's messages: entity tags, `Cache-Control` and cache cursors.
 
-use std::{sync::atomic::Ordering::Relaxed, time::SystemTime};
+use std::time::SystemTime;
 
 use axum::http::{HeaderMap, header};
 use proglog::Offset;
@@ -51,7 +51,7 @@ pub(in crate::http) fn expected_ends(request: &HeaderMap) -> Outcome<Option<Vec<
 
 /// Sets `max-age` to `--cache-seconds`, capped at `seconds_max`. If the result is 0, sets nothing and returns `false`.
 pub(super) fn allow_reuse(call: &Call, seconds_max: u32, headers: &mut HeaderMap) -> bool {
-    let seconds = call.server.cache_seconds.load(Relaxed).min(seconds_max);
+    let seconds = call.server.options.cache_seconds.min(seconds_max);
     if seconds == 0 {
         return false;
     }

@@ -98,7 +98,7 @@ pub(in crate::http) async fn changes(call: Call) -> Outcome<Response> {
     let prefix = query.take("prefix").unwrap_or_default();
     let (names, streams) = (
         readable(&prefix, call.caller.as_deref()),
-        call.server.streams()?,
+        &call.server.streams,
     );
     if let Some(caller) = call.caller.as_ref().filter(|_| names.is_empty()) {
         // An empty feed would make a follower drop all that it has.
@@ -177,12 +177,12 @@ fn is_quiet(page: &ChangePage) -> bool {
 impl Feed {
     /// Returns the next page at once, and moves the cursor past it.
     async fn find(&mut self) -> Outcome<ChangePage> {
-        let streams = Arc::clone(self.server.streams()?);
+        let streams = Arc::clone(&self.server.streams);
         let (names, since, count) = (Arc::clone(&self.names), self.since.clone(), self.count);
         let asked = self.follower.as_ref().map(|it| it.added);
         let find = move || streams.changes(&names, since.as_deref(), count, asked);
         let mut page = blocking::run(&self.server.feeds, find).await?;
-        page.await_removals(self.server.streams()?).await;
+        page.await_removals(&self.server.streams).await;
         self.since = Some(page.cursor.clone());
         self.caught_up = page.is_up_to_date.then(Instant::now);
         Ok(page)

@@ -348,7 +348,7 @@ async fn confirm_all(
     {
         let (name, caller) = (&followed.name, followed.caller.as_deref().or(caller));
         if caller.is_none_or(|it| it.require(Right::Read, LogName::Stream(name)).is_ok()) {
-            followed.pin = server.streams()?.pin(name);
+            followed.pin = server.streams.pin(name);
             waiting.push(clustered::confirm(server, name, need));
         }
     }
@@ -367,7 +367,7 @@ async fn confirm_all(
 }
 
 async fn absence(server: &Server, name: String) -> Outcome<Option<streams::Absence>> {
-    let streams = Arc::clone(server.streams()?);
+    let streams = Arc::clone(&server.streams);
     Box::pin(blocking::run(&server.calls, move || streams.absence(&name))).await
 }
 
@@ -420,7 +420,7 @@ impl Followed {
         match &mut self.source {
             Some(source) => Ok(source),
             none => {
-                let stream = server.streams()?.get(&self.name)?;
+                let stream = server.streams.get(&self.name)?;
                 let payload = match wanted {
                     Wanted::Messages => Payload::Messages(Events::of(&stream)),
                     Wanted::Frames => Payload::Frames,
@@ -617,7 +617,7 @@ impl Turns {
         if self.form.is_once() && followed.start == Some(Start::Beginning) {
             // Checks the caller's right.
             followed.source(&self.server, self.caller.as_deref(), self.wanted)?;
-            let stream = self.server.streams()?.get(&followed.name)?;
+            let stream = self.server.streams.get(&followed.name)?;
             let described = Box::pin(summaries::describe(stream, bytes_max));
             let Some((members, start)) = described.await? else {
                 return Ok(None);

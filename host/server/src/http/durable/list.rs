@@ -61,7 +61,7 @@ struct Listed<'a> {
 }
 
 pub(in crate::http) async fn list(call: Call) -> Outcome<Response> {
-    let streams = Arc::clone(call.server.streams()?);
+    let streams = Arc::clone(&call.server.streams);
     streams.check_not_replaced()?;
     let names = ["prefix", "after", "limit", "delimiter", "details", "sizes"];
     let mut query = Query::parse_only(call.head.uri.query().unwrap_or_default(), &names)?;

@@ -1,6 +1,6 @@
 //! Reads the messages of a stream, either at once or by long polling.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+use std::time::Duration;
 
 use axum::{
     http::{HeaderMap, HeaderValue, StatusCode, header},
@@ -56,7 +56,7 @@ pub(in crate::http) async fn read(mut call: Call) -> Outcome<Response> {
     match live.as_deref() {
         // Allow a larger response: some clients read once from the beginning and never ask for more.
         None if read.start == Start::Beginning => {
-            let bytes = call.server.catch_up_bytes_max.load(Relaxed);
+            let bytes = call.server.options.catch_up_bytes_max;
             read.bytes_max = bytes.min(BUDGET.responses(bytes).size).max(Read::BYTES_MAX);
         }
         None => {}

@@ -203,7 +203,7 @@ pub(in crate::http) async fn store(mut call: Call) -> Outcome<Response> {
     let stream = call.stream()?;
     call.review(&stream, body.0.len()).await?;
     let (log, mut memory) = (stream.log(), append_memory(body.0.len(), 1).await?);
-    let (in_use, streams) = (log.in_use(), Arc::clone(call.server.streams()?));
+    let (in_use, streams) = (log.in_use(), Arc::clone(&call.server.streams));
     if call.is_checked() {
         let about = serde_json::json!({ "action": "summary", "offset": request.end.offset });
         let mut content = Messages::default();
@@ -238,7 +238,7 @@ fn condition(call: &Call) -> Outcome<Option<SummaryCondition>> {
 }
 
 pub(in crate::http) async fn withdraw(mut call: Call) -> Outcome<Response> {
-    let (stream, streams) = (call.stream()?, Arc::clone(call.server.streams()?));
+    let (stream, streams) = (call.stream()?, Arc::clone(&call.server.streams));
     call.query()?.end()?;
     let log = stream.log();
     let _in_use = log.in_use();
@@ -263,42 +263,24 @@ mod tests {
 
     use axum::{body::Body, extract::Request};
     use futures_util::future::join_all;
-    use proglog::Options;
     use tokio::time::timeout;
-    use tower::ServiceExt;
 
     use super::*;
-    use crate::{
-        EngineKind, Mode, StreamLimits, Streams,
-        http::{Guards, HttpOptions, app_with_streams},
-    };
+    use crate::http::test_server::TestServer;
 
     #[tokio::test(flavor = "multi_thread")]
     #[expect(clippy::await_holding_lock, reason = "as a compaction does")]
     async fn requests_that_wait_for_a_compaction_leave_threads_for_reads() {
-        let (directory, kind) = (tempfile::tempdir().unwrap(), EngineKind::Native);
-        let engine = crate::open(kind, directory.path(), Mode::Write, Options::new()).unwrap();
-        let streams = Arc::new(Streams::open(
-            directory.path(),
-            kind,
-            Options::new(),
-            StreamLimits::default(),
-        ));
-        let options = HttpOptions::for_records(100);
-        let app = app_with_streams(
-            Arc::new(engine),
-            options,
-            Arc::clone(&streams),
-            Guards::default(),
-        );
+        let server = TestServer::new();
+        let app = server.app();
         let send = async |method: &str, path: &str| {
             let request = Request::builder().method(method).uri(path);
             let body = if method == "PUT" { "hello" } else { "" };
-            let answer = app.clone().oneshot(request.body(Body::from(body)).unwrap());
+            let answer = app.respond(request.body(Body::from(body)).unwrap());
             answer.await.unwrap().status()
         };
         assert_eq!(send("PUT", "/v1/stream/a").await, 201);
-        let log = streams.get("a").unwrap().log();
+        let log = server.streams.get("a").unwrap().log();
         for (method, path) in [("DELETE", "/v1/summary/a"), ("POST", "/v1/compact/a")] {
             let alone = log.pause_maintenance();
             let mut waiting = join_all((0..20).map(|_| send(method, path)));

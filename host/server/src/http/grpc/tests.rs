@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use axum::{Router, body::Body};
-use proglog::Options;
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, Value};
 use tokio_stream::{StreamExt, wrappers::ReceiverStream};
@@ -11,35 +10,28 @@ use tonic::{Code, Request, Status, Streaming, client::Grpc, codegen::http::uri::
 use tonic_prost::ProstCodec;
 
 use super::{DESCRIPTORS, messages::*};
-use crate::{
-    Engine, EngineKind, Mode, Token, Tokens,
-    http::{Guards, HttpOptions, app},
-};
+use crate::{Token, Tokens, http::test_server::TestServer};
 
 /// A client that calls the service without a socket.
 struct Client {
     grpc: Grpc<Router>,
     app: Router,
-    log: Arc<Box<dyn Engine>>,
-    directory: tempfile::TempDir,
+    server: TestServer,
+}
+
+fn router(server: &TestServer) -> Router {
+    let app = server.app();
+    Router::new().fallback(move |request| app.respond(request))
 }
 
 impl Client {
     fn new() -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let log = crate::open(
-            EngineKind::Native,
-            directory.path(),
-            Mode::Write,
-            Options::new().record_bytes_max(1000),
-        );
-        let log = Arc::new(log.unwrap());
-        let app = app(Arc::clone(&log), HttpOptions::for_records(1000));
+        let server = TestServer::new();
+        let app = router(&server);
         Self {
             grpc: Grpc::new(app.clone()),
             app,
-            log,
-            directory,
+            server,
         }
     }
 
@@ -152,11 +144,10 @@ async fn a_stream_appends_nothing_after_a_refused_record() {
 
 #[tokio::test]
 async fn a_consumer_learns_that_the_server_stops() {
-    let (client, options) = (Client::new(), HttpOptions::for_records(1000));
-    let mut server =
-        crate::http::Server::new(Arc::clone(&client.log), options, None, Guards::default());
-    Arc::get_mut(&mut server).unwrap().stopping = tokio::sync::watch::channel(true).1;
-    let mut grpc = Grpc::new(server.into_router());
+    let Client {
+        mut grpc, server, ..
+    } = Client::new();
+    server.streams.stop();
     let codec = ProstCodec::<ConsumeRequest, ConsumeResponse>::default();
     let asked = Request::new(ConsumeRequest { offset: 0 });
     let consumed = grpc.server_streaming(asked, path("ConsumeStream"), codec);
@@ -191,22 +182,17 @@ async fn the_page_of_another_site_cannot_append() {
 #[tokio::test]
 async fn streams_end_when_their_token_is_taken_back() {
     let mut client = Client::new();
-    let file = client.directory.path().join("tokens");
+    let file = client.server.directory.path().join("tokens");
     let token = Token {
         name: "ops".to_owned(),
         admin: vec!["*".to_owned()],
         sha256: Token::hash("secret"),
         ..Token::default()
     };
-    Tokens::add(&file, &token).unwrap();
+    Tokens::add(&file, &token, &Default::default(), false).unwrap();
     let tokens = Arc::new(Tokens::open(file.clone()).unwrap());
-    let guards = Guards {
-        tokens: Some(Arc::clone(&tokens)),
-        hosts: Vec::new(),
-        loopback: None,
-    };
-    let (log, options) = (Arc::clone(&client.log), HttpOptions::for_records(1000));
-    let mut guarded = Grpc::new(crate::http::Server::new(log, options, None, guards).into_router());
+    client.server.guards.tokens = Some(Arc::clone(&tokens));
+    let mut guarded = Grpc::new(router(&client.server));
     fn with_token<T>(message: T) -> Request<T> {
         let mut request = Request::new(message);
         let bearer = "Bearer secret".parse().unwrap();
@@ -340,7 +326,7 @@ async fn a_paused_consumer_frees_its_batch_and_then_misses_no_record() {
     tokio::time::sleep(3 * super::WAIT).await;
     tokio::time::resume();
     // Only a consumer that reads again notices this.
-    client.log.redact(proglog::Offset(2)).unwrap();
+    client.server.log.redact(proglog::Offset(2)).unwrap();
     client.produce(b"d").await.unwrap();
     for expected in [record(b"b", 1), record(b"d", 3)] {
         assert_eq!(consumed.next().await.unwrap().unwrap(), expected);

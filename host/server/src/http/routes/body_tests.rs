@@ -245,7 +245,7 @@ fn start(directory: &Path) -> App {
         sha256: Token::hash("secret"),
         ..Token::default()
     };
-    Tokens::add(&file, &token).unwrap();
+    Tokens::add(&file, &token, &Default::default(), false).unwrap();
     let guards = Guards {
         tokens: Some(Arc::new(Tokens::open(file).unwrap())),
         ..Guards::default()
@@ -256,7 +256,7 @@ fn start(directory: &Path) -> App {
         disk_reserve_bytes: 0,
     };
     let streams = Arc::new(Streams::open(&logs, kind, Options::new(), limits));
-    App::with_streams(
+    App::new(
         Arc::new(engine),
         HttpOptions::for_records(1 << 20),
         streams,

@@ -1,6 +1,6 @@
 //! Sends conditions that do not hold to every route in the table that can change something.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use axum::{
     body::{Body, to_bytes},
@@ -8,14 +8,10 @@ use axum::{
 };
 use proglog::{AppendOptions, NewRecord, Offset, Options, Sequencer};
 use serde_json::Value;
-use tempfile::TempDir;
 use tokio::time::timeout;
 
 use super::{Condition, GRPC, REST};
-use crate::{
-    EngineKind, Mode, StreamLimits, Streams,
-    http::{App, Guards, HttpOptions},
-};
+use crate::http::{App, test_server::TestServer};
 
 const STALE: (&str, &str) = ("if-match", "0000000000000000_0000000000000001");
 const CURRENT: (&str, &str) = ("if-match", "0000000000000000_0000000000000003");
@@ -24,27 +20,14 @@ const ABSENT: (&str, &str) = ("if-none-match", "*");
 /// A server whose stream `s` has three messages and a summary.
 struct Site {
     app: App,
-    streams: Arc<Streams>,
-    _directory: TempDir,
+    server: TestServer,
 }
 
 impl Site {
     async fn new() -> Self {
-        let (directory, kind) = (tempfile::tempdir().unwrap(), EngineKind::Native);
-        let path = directory.path();
-        let engine = crate::open(kind, path, Mode::Write, Options::new()).unwrap();
-        let streams = Arc::new(Streams::open(
-            path,
-            kind,
-            Options::new(),
-            StreamLimits::default(),
-        ));
-        let (options, guards) = (HttpOptions::for_records(1000), Guards::default());
-        let site = Self {
-            app: App::with_streams(Arc::new(engine), options, Arc::clone(&streams), guards),
-            streams,
-            _directory: directory,
-        };
+        let server = TestServer::new();
+        let app = server.app();
+        let site = Self { app, server };
         site.send("PUT /v1/stream/s", None, b"[1,2,3]").await;
         assert_eq!(
             site.send(&site.summarize().await, None, b"old").await.0,
@@ -66,7 +49,7 @@ impl Site {
         let request = Request::builder().method(method).uri(path);
         let request = headers.fold(request, |it, (name, value)| it.header(name, value));
         let request = request.body(Body::from(body.to_vec())).unwrap();
-        let (head, body) = self.app.answer(request, None).await.unwrap().into_parts();
+        let (head, body) = self.app.respond(request).await.unwrap().into_parts();
         let body = to_bytes(body, usize::MAX).await.unwrap();
         (
             head.status.as_u16(),
@@ -203,7 +186,7 @@ async fn a_condition_is_evaluated_after_the_wait_for_other_changes() {
         ("PATCH /v1/settings/s", br#"{"retain_seconds":999}"#),
     ] {
         let site = Site::new().await;
-        let log = site.streams.get("s").unwrap().log();
+        let log = site.server.streams.get("s").unwrap().log();
         let alone = log.pause_maintenance();
         let mut change = Box::pin(site.send(line, Some(CURRENT), body));
         assert!(
@@ -222,7 +205,7 @@ async fn a_condition_is_evaluated_after_the_wait_for_other_changes() {
 async fn a_tag_is_compared_after_the_wait_for_another_change_of_the_summary() {
     let site = Site::new().await;
     let tag = site.send("GET /v1/summary/s", None, b"").await.1["etag"].clone();
-    let stream = site.streams.get("s").unwrap();
+    let stream = site.server.streams.get("s").unwrap();
     let (log, condition) = (stream.log(), Some(("if-match", tag.to_str().unwrap())));
     let alone = log.pause_maintenance();
     let mut withdraw = Box::pin(site.send("DELETE /v1/summary/s", condition, b""));

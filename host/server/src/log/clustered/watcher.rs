@@ -55,7 +55,7 @@ impl Watcher {
             (self.unread).fetch_or(if is_metadata { METADATA } else { RECORDS }, SeqCst);
             self.arrived.notify_one();
         };
-        log.home()?.backend.watch(false, Box::new(wake))
+        log.home().backend.watch(false, Box::new(wake))
     }
 
     /// Follows a log while readers wait for it, and reports its use to other servers. Ends when the log is idle or deleted.

@@ -38,7 +38,7 @@ pub(crate) struct JournaledLog<'a> {
 impl<'a> JournaledLog<'a> {
     /// Returns `None` unless the log is stored in a directory.
     pub(in crate::log) fn new(log: &'a ServedLog, member: &'a Membership) -> Option<Self> {
-        let home = log.home()?;
+        let home = log.home();
         Some(Self {
             log,
             member,

@@ -11,7 +11,7 @@ use std::{
     pin::{Pin, pin},
     sync::{
         Arc, Mutex, OnceLock, Weak,
-        atomic::{AtomicBool, AtomicU32, Ordering::SeqCst},
+        atomic::{AtomicU32, Ordering::SeqCst},
     },
     time::Duration,
 };
@@ -35,8 +35,6 @@ use crate::{
     metrics::{Counted, METRICS},
 };
 
-/// How often to poll for records that the embedding program has appended directly to the engine.
-const POLL_EVERY: Duration = Duration::from_millis(50);
 /// The most rounds per read. A reader's first round may predate the newest append, but its second cannot.
 const ROUNDS_MAX: usize = 2;
 /// The longest time that a round lingers. Its body holds a share of the budget meanwhile.
@@ -53,8 +51,6 @@ pub(in crate::log) struct Audience {
     rounds: Mutex<HashMap<RoundKey, Weak<Round>>>,
     /// The number of [`Waiting`] guards.
     readers: AtomicU32,
-    /// Whether a task polls a shared engine for new records.
-    is_polled: AtomicBool,
 }
 
 impl Audience {
@@ -303,9 +299,6 @@ impl<F: Format> Reading<'_, F> {
     /// Waits until the log grows beyond `seen`, is truncated or is deleted, or the server stops.
     async fn wait(&self, seen: &Bounds) {
         let (mut view, mut stopping) = (self.log.view().subscribe(), self.stopping.clone());
-        if self.log.view().is_shared && !self.log.reader.audience().is_polled.swap(true, SeqCst) {
-            tokio::spawn(poll(Arc::clone(self.log)));
-        }
         let has_changed = |View { bounds, .. }: &View| {
             bounds.next > seen.next || bounds.truncations != seen.truncations || bounds.is_deleted
         };
@@ -313,21 +306,6 @@ impl<F: Format> Reading<'_, F> {
             biased;
             _ = view.wait_for(has_changed) => {}
             Ok(_) = stopping.wait_for(|stopping| *stopping) => {}
-        }
-    }
-}
-
-/// Polls a shared engine for new records and publishes its end, for as long as any request is waiting.
-async fn poll(log: Arc<ServedLog>) {
-    let audience = log.reader.audience();
-    loop {
-        sleep(POLL_EVERY).await;
-        let log = Arc::clone(&log);
-        // Ignore errors: the requests report them when they read again.
-        let _ = blocking::spawn(move || log.locked(|it| it.publish())).await;
-        audience.is_polled.store(false, SeqCst);
-        if audience.waiting() == 0 || audience.is_polled.swap(true, SeqCst) {
-            return;
         }
     }
 }

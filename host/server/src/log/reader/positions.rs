@@ -26,8 +26,7 @@ pub(crate) const FILE: &str = "readers.json";
 /// The named readers of a log. A stored position is never beyond the log's durable records, so a crash cannot make a
 /// reader skip records.
 pub(crate) struct Readers {
-    /// `None` for a server without streams, which has no named readers.
-    file: Option<MetadataFile<Positions>>,
+    file: MetadataFile<Positions>,
     /// The pending edits, in order. The next write stores them all at once.
     edits: Mutex<Vec<Edit>>,
     /// Whether all writes are refused. Locked during a write.
@@ -101,9 +100,9 @@ impl ReaderQuota {
 }
 
 impl Readers {
-    pub(crate) fn new(home: Option<Home>) -> Self {
+    pub(crate) fn new(home: Home) -> Self {
         Self {
-            file: home.map(MetadataFile::unread),
+            file: MetadataFile::unread(home),
             edits: Mutex::default(),
             is_closed: Mutex::new(false),
         }
@@ -111,16 +110,16 @@ impl Readers {
 
     /// Returns whether the file is known to match the positions in memory.
     pub(in crate::log) fn are_stored(&self) -> bool {
-        !*lock(&self.is_closed) && !self.file.as_ref().is_some_and(MetadataFile::is_in_doubt)
+        !*lock(&self.is_closed) && !self.file.is_in_doubt()
     }
 
     /// See [`MetadataFile::take_miss`].
     pub(crate) fn take_miss(&self) -> bool {
-        self.file.as_ref().is_some_and(MetadataFile::take_miss)
+        self.file.take_miss()
     }
 
     pub(crate) fn all(&self) -> Result<Arc<Positions>> {
-        (self.file.as_ref()).map_or_else(|| Ok(Arc::default()), MetadataFile::read)
+        self.file.read()
     }
 
     pub(crate) fn get(&self, reader: &str) -> Result<Option<Position>> {
@@ -169,9 +168,13 @@ impl Readers {
         version: FilesVersion,
     ) -> Result<()> {
         let is_closed = lock(&self.is_closed);
-        match self.file.as_ref().filter(|_| !*is_closed) {
-            Some(own) => own.home().write_json_if(file, content, version).map(drop),
-            None => Err(proglog::Error::Closed.into()),
+        match *is_closed {
+            false => self
+                .file
+                .home()
+                .write_json_if(file, content, version)
+                .map(drop),
+            true => Err(proglog::Error::Closed.into()),
         }
     }
 
@@ -201,13 +204,11 @@ impl Readers {
 
     fn write(&self, edits: &[Edit]) -> Result<Vec<Outcome<()>>> {
         let mut outcomes = vec![Ok(()); edits.len()];
-        if let Some(file) = &self.file {
-            file.update(|positions| {
-                let (before, now) = (positions.clone(), Instant::now());
-                outcomes = Vec::from_iter(edits.iter().map(|(apply, _)| apply(positions, now)));
-                Ok(*positions != before)
-            })?;
-        }
+        self.file.update(|positions| {
+            let (before, now) = (positions.clone(), Instant::now());
+            outcomes = Vec::from_iter(edits.iter().map(|(apply, _)| apply(positions, now)));
+            Ok(*positions != before)
+        })?;
         Ok(outcomes)
     }
 }

@@ -11,8 +11,7 @@
 //!    waits and starts again. A read of more than 1 MiB reserves its memory first.
 //!
 //! Live readers of the same records share a *round* (`live.rs`), which waits for the next `View` and takes these steps
-//! once for all of them. The log at `/` is also polled every 50 ms, because a program that embeds the server may append
-//! to it directly.
+//! once for all of them.
 
 use std::{
     pin::{Pin, pin},

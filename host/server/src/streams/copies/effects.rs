@@ -6,7 +6,7 @@ use proglog::Offset;
 use proglog_engine::joined::{Mark, lost_race};
 
 use crate::{
-    Engine, Home, Outcome, Result, ServerError,
+    Engine, Home, Outcome, Result,
     log::{
         Change, Cursor, OffsetRange, ServedLog,
         intact::{is_absent, store_bytes},
@@ -25,7 +25,7 @@ pub(crate) fn removed_effects(
     stream: Option<&Stream>,
     copied: Range<Offset>,
 ) -> Outcome<CopiedState> {
-    let home = log.home().ok_or(ServerError::NoSuchStream)?;
+    let home = log.home();
     let own = own_start(stream);
     let find = |engine: &dyn Engine, _| {
         let end = engine.next_offset()?;
@@ -56,7 +56,7 @@ pub(crate) fn adopt_effects(
     state: &CopiedState,
     mut ends: Option<&[Cursor]>,
 ) -> Outcome<()> {
-    let home = log.home().ok_or(ServerError::NoSuchStream)?;
+    let home = log.home();
     let own = own_start(stream);
     let adopt = |engine: &dyn Engine| {
         let wanted = state.wanted_by(engine, own)?;

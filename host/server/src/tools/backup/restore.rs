@@ -64,7 +64,7 @@ pub struct Restored {
     pub stream: Option<String>,
 }
 
-/// Replaces the logs in a stopped server's directory with those of a [`snapshot`](crate::snapshot). The directory may be
+/// Replaces the logs in a stopped server's directory with those of a snapshot. The directory may be
 /// missing, or be a mount point. Its streams are kept like deleted ones. Its log at `/` and its signing key are
 /// discarded. Files that are not proglog's stay. The snapshot must fit beside the present data.
 ///
@@ -81,23 +81,6 @@ pub struct Restored {
 /// is damaged or incomplete, [`ErrorKind::NotFound`] if it lacks the stream, [`ErrorKind::InvalidArgument`], and
 /// [`ErrorKind::Io`] for a log of a newer format in either directory. After any other [`ErrorKind::Io`], the directory may
 /// be refused until the call is repeated.
-pub fn restore(
-    snapshot: &Path,
-    server: &Path,
-    stream: Option<&str>,
-    progress: &(dyn Fn(u64, u64) + Sync),
-) -> Result<Restored> {
-    let restore = Restore {
-        server,
-        stream,
-        may_be_incomplete: false,
-        includes_unlisted: false,
-        progress,
-    };
-    restore.directory(snapshot)
-}
-
-/// The arguments of a [`restore`].
 pub struct Restore<'a> {
     /// The server's directory.
     pub server: &'a Path,

@@ -24,70 +24,16 @@ pub(crate) use self::{
     log::{Source, readers_moved_back},
     room::{can_link, space_of},
 };
-use crate::{
-    Error, ErrorKind, Home, Mode, Result,
-    log::READERS_FILE,
-    storage::{directory::ServerDirectory, files},
-    tools::backlog::check_server,
-};
-
-/// The content of the file that marks a copy as unfinished, if the destination already had files.
-const MARK: &str = "snapshot\n";
+use crate::{Error, ErrorKind, Home, Mode, Result, storage::files};
 
 /// Copies the directory of a log, a stream or a server to a missing or empty directory. The source may be in use. Each
-/// log is a point-in-time copy with its metadata, and has all records acknowledged before this call. On return, the
-/// copy is durable and can replace the original. Until then it is marked as [`Unfinished`].
-///
-/// # Errors
-///
-/// Those of [`DirectoryCopy::begin`], [`DirectoryCopy::copy_log`] and [`DirectoryCopy::copy_streams`].
-///
-/// # Example
-///
-/// ```
-/// # mod proglog_host { pub use {proglog_engine::*, proglog_server::*}; }
-/// # let root = tempfile::tempdir()?;
-/// # let (server, backup) = (root.path().join("data"), root.path().join("backup"));
-/// # proglog::Log::open(&server, proglog::Options::new())?.close()?;
-/// let copied = proglog_host::snapshot(&server, &backup)?;
-/// assert!(copied.damaged.is_empty());
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
-pub fn snapshot(from: &Path, to: &Path) -> Result<CopiedStreams> {
-    let mut copy = DirectoryCopy::begin(from, to)?;
-    copy.add_manifest();
-    copy.copy_log()?;
-    let copied = copy.copy_streams(&|_, _| ())?;
-    copy.finish().map(|()| copied)
-}
-
-/// Copies all streams from a server's directory to `copy`, which must have no streams. [`snapshot`] also copies the log
-/// at `/`. Returns the number of streams copied.
-///
-/// # Errors
-///
-/// [`ErrorKind::InvalidArgument`] if `copy` has streams. Those of [`DirectoryCopy::copy_streams`]; `copy` then stays
-/// marked as unfinished. [`ErrorKind::Corrupt`] if the copy is whole, but has a damaged stream.
-pub fn snapshot_streams(server: &Path, copy: &Path) -> Result<u64> {
-    check_server(server)?;
-    let mut copy = DirectoryCopy::within(Source::at(server), copy)?;
-    // Skip `positions.json`: the caller copied the log earlier, so the positions may now be beyond the copy's end.
-    let (from, to) = (&copy.capture.source.home, copy.home());
-    let copied = files::with(files::COPIED);
-    for file in copied.filter(|it| it.is(files::OF_SERVER) || it.name == READERS_FILE) {
-        from.copy_file(file.name, &to)?;
-    }
-    let copied = copy.copy_streams(&|_, _| ())?;
-    copy.finish()?;
-    (copied.damaged.into_iter().next()).map_or(Ok(copied.streams), Err)
-}
-
-/// The steps of a [`snapshot`], for a program that shows its progress, or changes the copy before it is finished.
+/// log is a point-in-time copy with its metadata, and has all records acknowledged before it began. Once finished,
+/// the copy is durable and can replace the original. Until then it is marked as [`Unfinished`].
 pub struct DirectoryCopy {
     capture: Capture,
     writer: Box<DirectoryWriter>,
     to: PathBuf,
-    /// `None` if the directory already had files. Such a directory is never removed on error.
+    /// `None` on a simulated disk, and once an incomplete copy is kept.
     unfinished: Option<Unfinished>,
     _admission: Option<CopyOwner>,
     lacks_streams: bool,
@@ -107,23 +53,10 @@ impl DirectoryCopy {
         Ok(Self::new(capture, to, Some(unfinished)))
     }
 
-    /// Begins a copy in a directory that may have files.
+    /// Begins a copy in an empty directory of a simulated disk.
+    #[cfg(test)]
     pub(crate) fn within(from: Source, to: &Path) -> Result<Self> {
-        let home = Home::on_disk(Arc::clone(&from.disk), to.to_owned());
-        from.home.check_format()?;
-        ServerDirectory(&home).check_formats(None)?;
-        let (mark, streams) = (home.mark()?, ServerDirectory(&home).scan()?);
-        let identity = |path| from.disk.identity(path);
-        let is_own = identity(to).is_some_and(|it| Some(it) == identity(&from.path));
-        if is_own || mark.as_deref() != Some(MARK.as_bytes()) && !streams.is_empty() {
-            let message = format!("{home} has streams; give a directory without any");
-            return Err(Error::new(ErrorKind::InvalidArgument, message));
-        }
-        if mark.is_none() {
-            home.set_mark(MARK)?;
-        }
-        // Delete the streams of an interrupted attempt: some may no longer exist in the source.
-        streams.iter().try_for_each(|it| it.home.backend.delete())?;
+        Home::on_disk(Arc::clone(&from.disk), to.to_owned()).set_mark("snapshot\n")?;
         Ok(Self::new(Capture::new(from), to.to_owned(), None))
     }
 
@@ -244,8 +177,6 @@ impl DirectoryCopy {
         self.write_manifest()?;
         match self.unfinished {
             Some(unfinished) => Ok(unfinished.finish()?),
-            // Leave a mark with other content in place: the caller has set it.
-            None if self.home().mark()?.as_deref() != Some(MARK.as_bytes()) => Ok(()),
             None => self.home().remove_mark(),
         }
     }

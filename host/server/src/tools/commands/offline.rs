@@ -158,7 +158,7 @@ fn remove_in<T>(
         // Update positions that a killed follower left stale. Ignore errors: a removal must work on a full disk.
         let now_ms = Clock::default().now_ms().unwrap_or_default();
         let request = positions::FollowerRequest::default();
-        let _ = positions::exchange(log, Some(&home), request, now_ms);
+        let _ = positions::exchange(log, None, &home, request, now_ms);
     }
     let removed = remove()?;
     let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
@@ -221,7 +221,7 @@ pub fn redact_record(
 /// Updates the metadata of a log that has become shorter, and begins a new life.
 pub(crate) fn note_cut(home: &Home, log: &dyn Engine) -> Result<()> {
     let next = log.next_offset()?;
-    Readers::new(Some(home.clone())).move_back_to(next)?;
+    Readers::new(home.clone()).move_back_to(next)?;
     positions::note_cut(home, next)?;
     if let Some(mut checkpoint) = load(home, log)? {
         checkpoint.store(log, home)?;
@@ -259,7 +259,7 @@ pub fn last_sent(home: &Home, log: &dyn Engine, id: &[u8]) -> Result<Option<Prod
     Ok(load(home, log)?.and_then(|it| it.state.last(&record_sender(id))))
 }
 
-/// Like [`positions::exchange`], but a starting follower also gets the server's positions for removed lines.
+/// Stores and fetches the positions of followed files. A starting follower also gets the server's positions for removed lines.
 pub fn exchange_positions(
     log: &dyn Engine,
     home: &Home,
@@ -269,7 +269,7 @@ pub fn exchange_positions(
     let has_state = request.is_loading && has(home, checkpoint::FILE)?;
     let loaded = if has_state { load(home, log)? } else { None };
     let state = loaded.as_ref().map(|it| &it.state);
-    positions::exchange_with(log, state, Some(home), request, now_ms)
+    positions::exchange(log, state, home, request, now_ms)
 }
 
 /// Like [`Engine::effects_for`], without a server. A damaged summary is reported, and left out.
