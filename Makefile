@@ -22,7 +22,7 @@ DEV := --workspace --features external-tests --config .cargo/dev.toml
 # The program of `make dist`, which the benchmarks measure.
 FASTEST := --profile release-lto --package proglog-host --features grpc,nats,postgres
 
-.PHONY: help run demo dist component dev check one test test-slow test-long test-planted test-platforms setup setup-rust setup-node fmt clippy lint types doc docs check-docs host-examples check-benchmarks bench bench-browser bench-files bench-snapshot bench-server bench-nats bench-postgres bench-checksum bench-tail \
+.PHONY: help run demo dist component dev check one test test-slow test-long test-planted test-platforms setup setup-rust setup-node fmt clippy lint types doc docs check-docs host-examples check-benchmarks bench bench-browser bench-server bench-nats bench-postgres \
 	fuzz instructions instructions-update logrotate openapi public-api shuttle tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
@@ -173,18 +173,6 @@ fuzz: setup-rust ## run the parsers under libFuzzer, ten minutes each (needs a C
 tsan: setup-rust ## look for data races with ThreadSanitizer (PROGLOG_RACES_SECONDS=)
 	@exec .ci/tsan
 
-# The second half builds the benchmark as wasm, takes the file's path from cargo's output, and runs it in Node.js.
-bench-checksum: setup-rust ## measure checksum algorithms, natively and as wasm in Node.js
-	@cargo bench --package proglog --bench checksum
-	@CARGO_TARGET_WASM32_WASIP1_RUSTFLAGS='-C target-feature=+simd128' \
-		cargo build --profile bench --package proglog --bench checksum --target wasm32-wasip1 \
-		--message-format json-render-diagnostics \
-		| node -p 'fs.readFileSync(0, "utf8").match(/"executable":"([^"]*checksum[^"]*)"/)[1]' \
-		| xargs node --no-warnings core/benches/wasi.mjs
-
-bench-tail: setup-rust ## measure how soon a subscription gets a new record
-	@cargo bench --package proglog --bench tail --features stream
-
 # Settings of `make bench`:
 # ROWS=scan,random_1 runs only these rows.
 # QUICK=1 runs a short form of all rows.
@@ -192,7 +180,7 @@ bench-tail: setup-rust ## measure how soon a subscription gets a new record
 # ROUNDS=5 measures each row five times instead of three.
 # PAIRED=180 instead lets the subjects of each row take turns for that many seconds, which shows a gain of a few percent.
 # SUBJECTS='proglog;okaywal' measures only these.
-# AGAINST=5a7169e compares only with the library of that commit, in turns.
+# AGAINST=COMMIT compares only with the library of that commit (0.7.0 or later), in turns.
 ROWS ?=
 QUICK ?=
 LONG ?= 1
@@ -232,21 +220,11 @@ bench-server bench-nats bench-postgres: setup-rust
 		$(if $(ROWS),--rows '$(ROWS)') $(if $(SUBJECTS),--subjects '$(SUBJECTS)') \
 		$(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(PORT),--port $(PORT))
 
-bench-files: setup-rust ## compare `append --follow` with rsyslog's imfile, on Linux (ROUNDS=, PORT=)
-	@.ci/setup rsyslog
-	@cargo build $(FASTEST)
-	@tests/bench-files.py "$$(.ci/target)/release-lto/proglog" $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(PORT),--port $(PORT))
-
-bench-snapshot: setup-rust ## compare `snapshot` of 20,000 small streams with `cp -a` and `sync` (ROUNDS=)
-	@cargo build $(FASTEST)
-	@tests/bench-snapshot.py "$$(.ci/target)/release-lto/proglog" $(if $(ROUNDS),--rounds $(ROUNDS))
-
 # Build the peers and the wasm engine only if they are measured. The feature `wasm` includes the two peers of its rows.
 COMMA := ,
 bench: CHOSEN = $(or $(subst $(COMMA), ,$(ROWS)),all)
 bench: BUILD = --release --no-default-features $(if $(filter all engine_%,$(CHOSEN)),--features wasm) \
-	$(if $(AGAINST),,$(if $(filter-out engine_%,$(CHOSEN)),--features awaited) \
-		$(if $(filter-out awaited engine_%,$(CHOSEN)),--features peers))
+	$(if $(AGAINST),,$(if $(filter-out awaited engine_%,$(CHOSEN)),--features peers))
 bench: export PROGLOG_THIS_PROCESSOR = 1
 bench: setup-rust ## compare the log with other logs and databases, and write a report to target/bench/library (ROWS=, SUBJECTS=, PAIRED=, QUICK=1, AGAINST=)
 	@echo '==> Benchmarks: built apart, for the peers are no part of a normal build'

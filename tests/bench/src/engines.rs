@@ -46,15 +46,9 @@ pub const NATIVE_THREADED: Kind = Kind {
 pub const WASM: Kind = Kind {
     name: "wasm engine",
     group: Group::Proglog,
-    #[cfg(not(feature = "old-sandbox"))]
     open: |setup| {
         let log = proglog_sandbox::sandboxed::Log::open(&setup.directory, options(setup))?;
         Ok(Box::new(crate::proglog::Library { log, keeps: false }))
-    },
-    #[cfg(feature = "old-sandbox")]
-    open: |setup| {
-        use proglog_sandbox::{Mode, WasmLog};
-        hosted(WasmLog::open(&setup.directory, Mode::Write, options(setup)))
     },
     kept,
 };

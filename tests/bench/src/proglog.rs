@@ -124,7 +124,6 @@ macro_rules! subject {
                 Ok(())
             }
 
-            #[cfg(feature = "awaited")]
             fn append_async(&self, value: &[u8]) -> Result<crate::subject::Appending> {
                 let appending = self.log.append_async(value);
                 Ok(Box::pin(async { Ok(appending.await.map(drop)?) }))
@@ -189,5 +188,5 @@ macro_rules! subject {
 }
 
 subject!(Log);
-#[cfg(all(feature = "wasm", not(feature = "old-sandbox")))]
+#[cfg(feature = "wasm")]
 subject!(proglog_sandbox::sandboxed::Log);

@@ -57,7 +57,7 @@ Other figures are medians, with their ranges.
 * Each measurement is a new process, and most take 200 ms. Appends go to a new log. Reads come from the page cache,
   and their results are checked.
 * The peers have the fastest settings that we found, without compression. Where one has no buffered appends, its
-  records survive `kill -9`. The syncs of sled do not flush the disk. A peer that cannot do a workload is left out.
+  records survive `kill -9`. A peer that cannot do a workload is left out.
 * *Floors* are programs of a few lines that write or read each value with its length and checksum. Their file grows,
   unless it was *zero-filled* and synced, or *fallocated*, before the measurement. The pages of a mapped file are
   *populated* ahead of the writes, or cause *faults*.

@@ -450,7 +450,7 @@ fn reads() -> Vec<Row> {
     ];
     let of_mmap = || at_least("≥ 0.95 × the mmap-with-checksum floor", 0.95, &[READ_MMAP]);
     let kept = |row| beside(row, KEPT);
-    let random_peers = [peers::READERS, &[peers::LMDB_HELD]].concat();
+    let random_peers = [&peers::ALL[..], &[peers::LMDB_HELD]].concat();
     vec![
         kept(row(
             "scan",
@@ -458,7 +458,7 @@ fn reads() -> Vec<Row> {
             Unit::Records,
             Workload::Scan { verify_once: false },
             &scan_floors,
-            peers::READERS,
+            &peers::ALL,
             vec![of_mmap()],
         )),
         kept(row(
@@ -499,7 +499,7 @@ fn opens() -> Vec<Row> {
             Unit::Milliseconds,
             Workload::Open,
             &[],
-            peers::READERS,
+            &peers::ALL,
             vec![at_most("≤ 1 ms", 1.0)],
         ),
         row(
@@ -519,7 +519,7 @@ fn opens() -> Vec<Row> {
                 Unit::Milliseconds,
                 Workload::OpenKilled(Kill::AtOnce),
                 &[CHECK_NEWEST, RECOVER_NEWEST, COPY_UNSYNCED],
-                peers::READERS,
+                &peers::ALL,
                 vec![at_least(
                     "≥ 0.9 × the floor that recovers only the active segment",
                     0.9,
@@ -613,7 +613,7 @@ fn sizes() -> Vec<Row> {
                 Unit::Memory,
                 Workload::Memory,
                 &[],
-                peers::READERS,
+                &peers::ALL,
                 vec![at_most("≤ 16 MiB", 16.0)],
             )
         },

@@ -224,7 +224,6 @@ impl Runner {
             command.arg("--quick");
         }
         let child = command
-            .env("WALRUS_QUIET", "1")
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;

@@ -100,11 +100,6 @@ pub trait Subject: Send + Sync {
         false
     }
 
-    /// Whether only the first scan returns records.
-    fn scans_once(&self) -> bool {
-        false
-    }
-
     /// Reads the record with this number. Returns the sum of its bytes, as computed by [`fold`](crate::values::fold).
     fn read(&self, _n: u64) -> Result<u64> {
         bail!("cannot read by number")

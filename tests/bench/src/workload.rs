@@ -523,8 +523,8 @@ fn scan(kind: &Kind, given: &Given<'_>, verify_once: bool) -> Result<f64> {
     };
     let first = pass()?;
     let (mut passes, mut spent) = (1, first);
-    // Discard the first scan, unless it cannot be repeated or was so slow that its warm-up cost is negligible.
-    if !subject.scans_once() && first < 5 * given.least() {
+    // Discard the first scan, unless it was so slow that its warm-up cost is negligible.
+    if first < 5 * given.least() {
         (passes, spent) = (0, Duration::ZERO);
         while spent < given.least() {
             spent += pass()?;

@@ -19,7 +19,6 @@ pub use self::{okaywal::KIND as OKAYWAL, raft_engine::KIND as RAFT_ENGINE};
 pub const ALL: [Kind; 0] = [];
 #[cfg(feature = "wal-peers")]
 pub const ALL: [Kind; 2] = [OKAYWAL, RAFT_ENGINE];
-pub const READERS: &[Kind] = &ALL;
 
 pub const ABSENT: Kind = Kind {
     name: "a peer",
