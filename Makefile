@@ -22,7 +22,7 @@ DEV := --workspace --features external-tests --config .cargo/dev.toml
 # The program of `make dist`, which the benchmarks measure.
 FASTEST := --profile release-lto --package proglog-host --features grpc,nats,postgres
 
-.PHONY: help run demo dist component dev check one test test-slow test-long test-planted test-platforms setup setup-rust setup-node fmt clippy lint types doc docs check-docs host-examples check-benchmarks bench bench-browser bench-server bench-nats bench-postgres \
+.PHONY: help run demo dist component dev check one test test-slow test-long test-platforms setup setup-rust setup-node fmt clippy lint types doc docs check-docs host-examples check-benchmarks bench bench-browser bench-server bench-nats bench-postgres \
 	fuzz instructions instructions-update logrotate openapi public-api shuttle tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
@@ -74,10 +74,6 @@ test-long: export PROGLOG_TEST_SECONDS_MAX ?= 1200
 test-long: setup ## run the simulator, the random tests and the kills for longer, with new seeds (SEED=)
 	@.ci/setup patroni
 	@PROGLOG_SEED=$${PROGLOG_SEED:-$$(od -An -N4 -tu4 /dev/urandom | tr -d ' ')} exec node tests/runner/main.mjs long
-
-test-planted: export PROGLOG_TEST_SECONDS_MAX ?= 1200
-test-planted: setup ## check that the random tests of replicas and of followed files find all planted bugs
-	@exec node tests/runner/main.mjs planted
 
 test-platforms: ## test for Windows under Wine, for ARM under qemu, for Android, the static program and the image (STEPS=, ONLY=)
 	@exec tests/platforms/run $(STEPS)

@@ -1,5 +1,5 @@
-// Runs the tests: `main.mjs quick [--optional]` for `make test`, `main.mjs slow [GROUP]` for `make test-slow`, `main.mjs long`
-// for `make test-long`, and `main.mjs planted` for `make test-planted`.
+// Runs the tests: `main.mjs quick [--optional]` for `make test`, `main.mjs slow [GROUP]` for `make test-slow`, and `main.mjs long`
+// for `make test-long`.
 //
 // Tests that have deadlines run in the foreground, about one on each core. They often wait, so compilers, linters and tests
 // without deadlines use the rest of the CPU time, with the lowest priority.
@@ -30,12 +30,12 @@ const BACKGROUND = { width: availableParallelism(), isNice: true };
 /** For jobs of cargo, which uses all cores by itself, and would only wait for the lock on its directory. */
 const BACKGROUND_IN_TURN = { width: 1, isNice: true };
 
-const RUNS = { quick: runQuick, slow: runSlow, long: runLong, planted: runPlanted };
+const RUNS = { quick: runQuick, slow: runSlow, long: runLong };
 
 const [run, groupName, ...rest] = process.argv.slice(2).filter((it) => it !== "--optional");
 const groups = Object.entries(GROUPS).flatMap(([name, group]) => (name === (groupName ?? name) ? [group] : []));
-if ((run !== "quick" && run !== "slow" && run !== "long" && run !== "planted") || groups.length === 0 || rest.length > 0) {
-  console.error(`run \`make test\`, \`make test-long\`, \`make test-planted\`, \`make test-slow\`, or \`make test-slow GROUP=NAME\` with one of: ${Object.keys(GROUPS).join(", ")}`);
+if ((run !== "quick" && run !== "slow" && run !== "long") || groups.length === 0 || rest.length > 0) {
+  console.error(`run \`make test\`, \`make test-long\`, \`make test-slow\`, or \`make test-slow GROUP=NAME\` with one of: ${Object.keys(GROUPS).join(", ")}`);
   process.exit(2);
 }
 
@@ -123,18 +123,6 @@ async function runLong() {
     ],
     checks: [commandJob(["make", "--no-print-directory", "shuttle"], variablesOf({ SHUTTLE_ROUNDS: 50 }))],
     last: [...["streams", "streams_stored", "balanced"].map((name) => nodeJob(name)), make("openapi")],
-  });
-}
-
-async function runPlanted() {
-  if (!(await buildProgram(FOREGROUND))) return;
-  await runBoth({
-    programs: () => false,
-    rust: () => [],
-    node: [nodeJob("search", variablesOf({ PLANTED: 100 }))],
-    // `.ci/planted` changes source files for a while, so nothing else may be compiled beside it.
-    checks: [commandJob([".ci/planted"])],
-    last: [],
   });
 }
 

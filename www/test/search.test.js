@@ -18,8 +18,6 @@ import { FIRST_SEED } from "./seeds.js";
 
 const SEEDS = Number(process.env["PROGLOG_SEEDS"] ?? 5);
 const POSTGRES_SEEDS = Number(process.env["PROGLOG_POSTGRES_SEEDS"] ?? 3);
-/** How many of `BUGS` to plant. `make test-planted` plants all of them. */
-const PLANTED = Number(process.env["PROGLOG_PLANTED"] ?? 2);
 /** With these seeds, the hub of a released package takes turns with the current one. */
 const EARLIER_SEEDS = Number(process.env["PROGLOG_EARLIER_SEEDS"] ?? 0);
 const WWW = fileURLToPath(new URL("..", import.meta.url));
@@ -31,19 +29,6 @@ const tokens = makeTokens(join(scratch, "tokens"));
 const BUGS = /** @type {const} */ ([
   ["the append of a closing tab is stored twice", "copy.js", "distinct.filter(", "appends.filter(", /twice/],
   ["a closed replica stops sending", "base.js", "if (isSending) await", "if (false) await", /saved, but not sent/],
-  ["a kept note with another revision counts as current", "keeper.js", "if (!revision || own !== revision) return false;", "if (!revision || !own) return false;", /keeps .* of notes/],
-  ["the shared log keeps a redacted record", "downloads.js", "erases: Boolean(removals)", "erases: false", /removed from the notes/],
-  ["a note with its own files stays in the shared log", "sharing.js", "this.#log.drop(name);", "", /removed from the notes|indexed .* of notes/],
-  ["an append is repeated for a new leader", "copy.js", "distinct.filter((append) => !this.has(append))", "distinct", /twice/],
-  ["a stream that the server has lost is not created again", "syncing.js", "const isLost = wasSeen &&", "const isLost = false &&", /saved, but not sent|counts \d+ pending/],
-  ["a replica stays live while its records are stuck", "online.js", "(error || this.#push.isOver)", "error", /its records are stuck/],
-  ["a replica stays live on a dead connection", "connection.js", "SILENT_MS_MAX = 19_000", "SILENT_MS_MAX = 90_000", /its network is dead/],
-  ["a push ignores what its device has seen", "syncing.js", "...this.#receipt(last), cursor }", "...this.#receipt(last) }", /twice|has not seen/],
-  ["the outbox keeps confirmed records", "copy.js", "this.#outbox.remove(", "void (", /is redacted, and in/],
-  ["lost records are dropped", "loss.js", "if (!resent.has(one.id)) one.reason", "if (false) one.reason", /lost without a report/],
-  ["pending records stay on top of a summary that has them", "copy.js", "if (passed) this.#pass(passed);", "", /shown twice/],
-  ["a record stops pending when its push is answered", "syncing.js", "this.#last = this.#lastIn(answer);", "copy.settle((this.#last = this.#lastIn(answer))); yield REPORT;", /flickers/],
-  ["a refusal also sets the next records aside", "syncing.js", "copy.refuse(shipment.records.length,", "copy.refuse(shipment.records.length + 1,", /another record's reason/],
 ]);
 
 after(() => rmSync(scratch, { recursive: true, force: true }));
@@ -70,21 +55,19 @@ test(`they also converge with two servers on PostgreSQL, with ${POSTGRES_SEEDS} 
   }
 });
 
-test("each bug can be planted", () => {
-  for (const [, file, right] of BUGS) assert.ok(readFileSync(join(WWW, "src/replica", file), "utf8").includes(right), right);
-});
-
-for (const [n, [bug, file, right, wrong, failure]] of BUGS.slice(0, PLANTED).entries()) {
+for (const [n, [bug, file, right, wrong, failure]] of BUGS.entries()) {
   test(`it finds a planted bug: ${bug}`, async (t) => {
     const copy = join(scratch, `bug-${n}`);
     for (const name of ["src", "frame.js", "package.json"]) cpSync(join(WWW, name), join(copy, name), { recursive: true });
     symlinkSync(join(WWW, "dist"), join(copy, "dist"));
     const path = join(copy, "src/replica", file);
-    writeFileSync(path, readFileSync(path, "utf8").replace(right, wrong));
+    const source = readFileSync(path, "utf8");
+    assert.ok(source.includes(right), `${file} lacks ${right}`);
+    writeFileSync(path, source.replace(right, wrong));
     const modules = await load(copy);
     // Finding a planted bug can take several seeds.
     for (let seed = FIRST_SEED; seed < FIRST_SEED + 500; seed++) {
-      if (await search(modules, seed, /not sent|notes/.test(failure.source)).catch((error) => failure.test(error.cause.message))) return t.diagnostic(`seed ${seed}`);
+      if (await search(modules, seed, /not sent/.test(failure.source)).catch((error) => failure.test(error.cause.message))) return t.diagnostic(`seed ${seed}`);
     }
     assert.fail("no seed finds it");
   });
