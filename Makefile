@@ -19,6 +19,8 @@ WASM_TARGETS := wasm32-wasip1 wasm32-unknown-unknown
 GUEST := --package proglog --package proglog-abi --package proglog-wasm
 # All crates, without the wasm modules.
 DEV := --workspace --features external-tests --config .cargo/dev.toml
+# The crates that the manual uses. `proglog-tests` has no page: it selects the features of Clippy's build, which is then reused.
+DOCUMENTED := --package proglog --package proglog-sandbox --package proglog-engine --package proglog-host --package proglog-tests
 # The program of `make dist`, which the benchmarks measure.
 FASTEST := --profile release-lto --package proglog-host --features grpc,nats,postgres
 
@@ -115,9 +117,9 @@ types: setup-node ## check the JavaScript with tsc and ESLint
 	@echo '==> ESLint'
 	@cd www && npm run --silent lint
 
-doc: setup-rust ## build the Rust documentation
+doc: setup-rust ## build the Rust documentation of the crates that the manual uses
 	@echo '==> Documentation'
-	@RUSTDOCFLAGS='-D warnings' cargo doc $(DEV) --lib --no-deps
+	@RUSTDOCFLAGS='-D warnings' cargo doc $(DOCUMENTED) --features external-tests --config .cargo/dev.toml --no-deps
 
 docs: setup-rust setup-node ## build the manual as a static site in target/site, with search, the reference and the demo (needs Python)
 	@.ci/setup site
