@@ -1,41 +1,20 @@
-//! Runs a proglog log in a wasm module under wasmtime, and offers it on the command line and over HTTP.
+//! The program `proglog`: a command line and a server. As a library, it opens a server's logs from Rust:
 //!
-//! [`WasmLog`] runs the log in a sandbox that can access one directory and nothing else. [`Engine`] is the interface
-//! that it shares with the native [`proglog::Log`].
+//! * `Home::nats` opens a log on NATS, with the Cargo feature `nats`.
+//! * [`journal::wait_for_stream`] waits until a stream's directory has the records that its server has acknowledged.
 //!
-//! ```
-//! use proglog::{NewRecord, Offset, Options};
-//! use proglog_host::{EngineKind, Mode};
-//!
-//! # let directory = tempfile::tempdir()?;
-//! # let directory = directory.path();
-//! let log = proglog_host::open(EngineKind::Wasm, directory, Mode::Write, Options::new())?;
-//! log.append_batch(&[NewRecord::new("hello"), NewRecord::new("world")])?;
-//! assert_eq!(log.read(Offset(1))?.value(), b"world");
-//! log.close()?;
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
+//! To embed a log, use the crate `proglog` or `proglog-sandbox`.
 
-pub use proglog_abi::Conflict;
-#[doc(inline)]
-pub use proglog_engine::{
-    Copies, Engine, Error, ErrorKind, Mode, Records, RemoteAccess, RemoteLog, Result, Subscription,
-};
-#[doc(inline)]
-pub use proglog_modules::{browser_js, browser_wasm, guest_wasm};
+#[doc(no_inline)]
+pub use proglog_engine::{Engine, Error, ErrorKind, Mode, Result};
 #[cfg(feature = "nats")]
 #[doc(inline)]
 pub use proglog_nats::{NatsCluster, NatsOptions};
-#[cfg(feature = "postgres")]
 #[doc(inline)]
-pub use proglog_postgres::{PostgresDatabase, PostgresOptions};
-#[doc(inline)]
-pub use proglog_sandbox::{Limits, WasmLog};
-#[doc(hidden)]
-pub use proglog_server::positions;
-#[doc(inline)]
-pub use proglog_server::{
-    CopiedStreams, DirectoryCopy, EngineKind, Home, IdentityProvider, Mirror, Mirrored,
-    ProviderKeys, Quota, Quotas, Restored, Rights, StreamLimits, Streams, Token, Tokens,
-    WriteRules, http, journal, limit_memory, metadata, open, open_telling,
-};
+pub use proglog_server::Home;
+
+/// The journal, in which a server keeps the newest records of its streams.
+pub mod journal {
+    #[doc(inline)]
+    pub use proglog_server::journal::wait_for_stream;
+}

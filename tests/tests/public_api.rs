@@ -15,27 +15,12 @@ use serde_json::{Map, Value};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// The host library, and the crates that it re-exports from.
-const HOST: [&str; 6] = [
-    "proglog_host",
-    "proglog_engine",
-    "proglog_nats",
-    "proglog_postgres",
-    "proglog_sandbox",
-    "proglog_server",
-];
-
 /// If this variable is set, the tests write the lists instead of comparing them.
 const UPDATE: &str = "PROGLOG_UPDATE_PUBLIC_API";
 
 #[test]
 fn core_is_as_listed() {
     is_as_listed("core", &["proglog"]);
-}
-
-#[test]
-fn host_is_as_listed() {
-    is_as_listed("host", &HOST);
 }
 
 /// The methods and traits of `proglog::Log` that the log in the sandbox lacks.

@@ -1,5 +1,5 @@
 //! The lowest layer of `proglog-host`: the [`Engine`] trait, its errors, the native engine, and [`RemoteLog`], the client
-//! of a server. `proglog-host` exports the same items. The modules are internal to it and may change.
+//! of a server. The modules are internal, and may change.
 
 #[doc(hidden)]
 pub mod blocks;

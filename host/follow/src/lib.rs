@@ -50,8 +50,8 @@
 //!
 //! # Tests
 //!
-//! `model.rs` rotates real files by many schemes and kills the follower between any two steps. `planted/` has bugs
-//! that it must find, as patches, which `.ci/planted` applies one by one. `make logrotate` runs the real logrotate.
+//! `model.rs` rotates real files by many schemes and kills the follower between any two steps. `make logrotate`
+//! runs the real logrotate.
 
 mod coded;
 mod context;

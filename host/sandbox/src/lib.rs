@@ -87,7 +87,7 @@ pub static RESTARTS: AtomicU64 = AtomicU64::new(0);
 /// fails with [`ErrorKind::Trapped`]. If buffered records were lost, their offsets become a gap, and the next `sync` or
 /// `close` fails too. Opening or reopening a log takes milliseconds.
 ///
-/// After a failed write or sync, the log is reopened before its next change; see `proglog_host::open`. A forked child
+/// After a failed write or sync, the log is reopened before its next change. A forked child
 /// must open a writable log again, as [`proglog::Log::open`] describes.
 ///
 /// ```

@@ -1,4 +1,4 @@
-//! The server of `proglog-host`: served logs, the streams on top of them, and their routes. Use it through that crate.
+//! The server of `proglog-host`: served logs, the streams on top of them, and their routes.
 
 mod access;
 mod error;

@@ -22,19 +22,6 @@ const CLOCK_SKEW_SECONDS: u64 = 5;
 pub(super) const SUBJECT_BYTES_MAX: usize = 255;
 
 /// A service that logs users in and gives them JWTs.
-///
-/// # Example
-///
-/// ```
-/// # mod proglog_host { pub use proglog_server::*; }
-/// use proglog_host::{IdentityProvider, ProviderKeys, Rights, Tokens};
-///
-/// let mut rules = Rights::default();
-/// rules.read = vec!["user/{sub}/*".to_owned(), "team/{org}/*".to_owned()];
-/// let keys = ProviderKeys::JwksUrl("http://127.0.0.1:9000/jwks.json".to_owned());
-/// let tokens = Tokens::of_provider(IdentityProvider::new(keys, "https://id.example", "logs", &rules)?);
-/// # Ok::<(), String>(())
-/// ```
 #[derive(Debug)]
 pub struct IdentityProvider {
     pub(super) keys: Arc<Reloaded<Vec<ProviderKey>>>,

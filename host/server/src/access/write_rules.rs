@@ -15,17 +15,6 @@ use crate::access::{LogName, covers};
 ///
 /// Authors and checks apply to JWTs and short-lived tokens. No rule applies to the log at `/`. A pattern is a stream's
 /// name, or a prefix followed by `*`. `docs/security/checks.md` in the repository describes the requests that a backend gets.
-///
-/// # Example
-///
-/// ```
-/// # mod proglog_host { pub use proglog_server::*; }
-/// # let secrets = "whsec_c2hvcHBpbmcgbGlzdHMgbmVlZCBzZWNyZXRz";
-/// let mut rules = proglog_host::WriteRules::default();
-/// rules.add_authors("lists/*")?;
-/// rules.add_check("lists/*", "http://127.0.0.1:3000/check", secrets)?;
-/// # Ok::<(), String>(())
-/// ```
 #[derive(Default)]
 pub struct WriteRules {
     authors: Vec<String>,

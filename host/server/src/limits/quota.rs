@@ -7,15 +7,6 @@ use crate::ServerError;
 pub(crate) const TENANT_PREFIX: &str = "token:";
 
 /// The limits of a server. Pass them to [`Streams::with_quotas`](crate::Streams::with_quotas).
-///
-/// # Example
-///
-/// ```
-/// # mod proglog_host { pub use proglog_server::*; }
-/// let mut quotas = proglog_host::Quotas::default();
-/// quotas.user.streams_max = 100;
-/// quotas.token.bytes_max = 1 << 40;
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Quotas {

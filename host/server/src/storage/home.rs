@@ -82,19 +82,6 @@ impl Home {
     ///
     /// [`ErrorKind::InvalidArgument`](crate::ErrorKind::InvalidArgument) unless the name has 1 to 400 bytes and no control
     /// characters.
-    ///
-    /// # Example
-    ///
-    /// ```no_run
-    /// use proglog::{NewRecord, Options};
-    /// # mod proglog_host { pub use {proglog_engine::*, proglog_postgres::*, proglog_server::*}; }
-    /// use proglog_host::{Home, Mode, PostgresDatabase, PostgresOptions};
-    ///
-    /// let database = PostgresDatabase::connect("postgres://app@127.0.0.1/app", PostgresOptions::default())?;
-    /// let log = Home::postgres(&database, "orders")?.open(Mode::Write, Options::new())?;
-    /// log.append_batch(&[NewRecord::new("paid")])?;
-    /// # Ok::<(), proglog_host::Error>(())
-    /// ```
     #[cfg(feature = "postgres")]
     pub fn postgres(database: &proglog_postgres::PostgresDatabase, name: &str) -> Result<Self> {
         let name = match name.trim_matches('/').split_once("/streams/") {

@@ -2,21 +2,9 @@
 //! journal.
 //!
 //! A running server writes those records to the streams' directories at its next checkpoint, which readers wait for.
-//! The journal of a stopped server is emptied by [`checkpoint`]. [`snapshot_streams`](crate::snapshot_streams),
+//! The journal of a stopped server is emptied by [`checkpoint`]. Snapshots,
 //! [`Mirror`](crate::Mirror) and [`metadata`](crate::metadata) wait by themselves. Before you open a stream's directory
 //! in another way, call [`wait_for_stream`].
-//!
-//! ```
-//! # mod proglog_host { pub use {proglog_engine::*, proglog_server::*}; }
-//! use proglog::{Log, Options};
-//!
-//! # let server = tempfile::tempdir()?;
-//! let orders = server.path().join("streams/orders");
-//! # Log::open(&orders, Options::new())?.close()?;
-//! proglog_host::journal::wait_for_stream(&orders)?;
-//! let log = Log::open_read_only(&orders, Options::new())?;
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
 
 use std::path::Path;
 

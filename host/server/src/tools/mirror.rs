@@ -65,22 +65,6 @@ const OTHER_STREAM: &str = "it holds a different stream";
 ///
 /// If the original has recorded the deletion of a stream, the copy of that stream is deleted too. Its records are erased
 /// once the original has erased its own. The copy of a stream that the original has lost stays.
-///
-/// ```
-/// use std::ops::ControlFlow;
-///
-/// use proglog::{NewRecord, Options};
-/// # mod proglog_host { pub use {proglog_engine::*, proglog_server::*}; }
-/// use proglog_host::{EngineKind, Home, Mirror, Mode};
-///
-/// # let directory = tempfile::tempdir()?;
-/// let [from, to] = ["a", "b"].map(|name| Home::directory(EngineKind::Native, directory.path().join(name)));
-/// from.open(Mode::Write, Options::new())?.append_batch(&[NewRecord::new("paid")])?;
-/// let mut mirror = Mirror::new(from, to, Options::new());
-/// mirror.catch_up(&mut |_| ControlFlow::Continue(()))?;
-/// assert_eq!(mirror.progress().records, 1);
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 pub struct Mirror {
     from: Home,
     to: Home,

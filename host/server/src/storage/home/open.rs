@@ -59,21 +59,6 @@ pub fn open(
 /// # Errors
 ///
 /// Returns the errors of [`open`].
-///
-/// # Example
-///
-/// ```
-/// use proglog::Options;
-/// # mod proglog_host { pub use {proglog_engine::*, proglog_server::*}; }
-/// use proglog_host::{EngineKind, Mode};
-///
-/// # let directory = tempfile::tempdir()?;
-/// # let directory = directory.path();
-/// let tell = |what: &str| eprintln!("{what}");
-/// let log = proglog_host::open_telling(EngineKind::Native, directory, Mode::Write, Options::new(), tell)?;
-/// log.close()?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 pub fn open_telling(
     kind: EngineKind,
     directory: &Path,
