@@ -19,39 +19,33 @@ use sha2::{Digest, Sha256};
 
 use crate::error::{Outcome, ServerError};
 
-pub use access::{IdentityProvider, ProviderKeys, Rights, Token, Tokens, write_rules::WriteRules};
-#[doc(hidden)]
-pub use limits::{blocking::map as map_on_threads, reserve::default_reserve_bytes};
-pub use limits::{
-    budget::limit_memory,
-    quota::{Quota, Quotas},
-};
-#[doc(hidden)]
-pub use log::{first_of_last, intact::sound_records};
-#[doc(hidden)]
-pub use metadata::positions;
-#[doc(hidden)]
-pub use metrics::count_dropped_lines;
-pub use storage::home::{EngineKind, Home, open, open_telling};
-#[doc(hidden)]
-pub use streams::segment_bytes_for;
-pub use streams::{StreamLimits, Streams};
-#[doc(hidden)]
-pub use tools::backup::{
-    restore::{
-        Restore,
-        staging::{check_not_unpacking, remove_unpacked},
+pub use self::{
+    access::{IdentityProvider, ProviderKeys, Rights, Token, Tokens, write_rules::WriteRules},
+    limits::{
+        blocking::map as map_on_threads,
+        budget::limit_memory,
+        quota::{Quota, Quotas},
+        reserve::default_reserve_bytes,
     },
-    snapshot::archive::{Archived, write_archive},
-};
-#[doc(inline)]
-pub use tools::journal;
-pub use tools::{
-    backup::{
-        restore::Restored,
-        snapshot::{CopiedStreams, DirectoryCopy},
+    log::{first_of_last, intact::sound_records},
+    metadata::positions,
+    metrics::count_dropped_lines,
+    storage::home::{EngineKind, Home, open, open_telling},
+    streams::{StreamLimits, Streams, segment_bytes_for},
+    tools::{
+        backup::{
+            restore::{
+                Restore, Restored,
+                staging::{check_not_unpacking, remove_unpacked},
+            },
+            snapshot::{
+                CopiedStreams, DirectoryCopy,
+                archive::{Archived, write_archive},
+            },
+        },
+        journal,
+        mirror::{Mirror, Mirrored},
     },
-    mirror::{Mirror, Mirrored},
 };
 
 /// Returns the SHA-256 of some bytes, as hexadecimal digits.

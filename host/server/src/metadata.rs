@@ -7,7 +7,6 @@ pub(crate) mod gaps;
 pub(crate) mod lives;
 pub(crate) mod lost;
 pub(crate) mod manifest;
-#[doc(hidden)]
 pub mod positions;
 pub(crate) mod revision;
 pub(crate) mod seal;
@@ -20,13 +19,11 @@ pub use crate::tools::verify::{
     DamagedFile, copy, has_summary, lost_files, repair, repair_files, stream_directories,
     unless_removed, verify,
 };
-#[doc(hidden)]
 pub use crate::tools::verify::{
     accept_losses, check_servable, check_writable, has_file, has_streams, is_foreign_index,
     missing_from_server, missing_from_snapshot, stray_warnings, unlisted_in_snapshot,
     with_manifest, written_directories,
 };
-#[doc(hidden)]
 pub use crate::{
     metadata::summary::check_truncation,
     storage::files::is_metadata_name,

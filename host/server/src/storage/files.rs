@@ -134,7 +134,6 @@ pub(crate) fn is_segment_or(flag: u8, name: &str) -> bool {
 }
 
 /// Returns whether `name` is that of a server's metadata file, possibly with the suffix `.new` or `.damaged-N`.
-#[doc(hidden)]
 pub fn is_metadata_name(name: &str) -> bool {
     let mut ends = FILES.iter().filter_map(|it| name.strip_prefix(it.name));
     ends.any(|it| matches!(it, "" | ".new") || it.starts_with(".damaged-"))

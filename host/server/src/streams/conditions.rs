@@ -26,7 +26,6 @@ impl Streams {
     }
 
     /// Sets and logs the cause of `database_unused`: the server was given a cluster's URL, but uses a directory.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_database_unused(mut self, cause: Option<String>) -> Self {
         self.database_unused = cause;

@@ -60,7 +60,6 @@ impl Streams {
     }
 
     /// Returns whether this server knows of any stream.
-    #[doc(hidden)]
     pub fn has_any(&self) -> bool {
         match &self.ownership {
             Ownership::Standalone(standalone) => standalone.has_any(),

@@ -12,7 +12,6 @@ use proglog::{DirectoryLock, Options};
 use proglog_engine::home::STREAMS;
 use serde::Serialize;
 
-#[doc(hidden)]
 pub use crate::tools::backlog::ask_for_checkpoint;
 pub use crate::tools::backlog::{WAIT_MAX, check_server, report_waits_to, wait_for_stream};
 use crate::{

@@ -78,7 +78,6 @@ pub fn stream_directories(server: &Path) -> Result<Vec<PathBuf>> {
 
 /// Like [`stream_directories`], but also succeeds if the server cannot write some streams. Returns an error for each.
 /// Leaves out stray logs, except, `for_repair`, those that a repair can turn into streams.
-#[doc(hidden)]
 pub fn written_directories(server: &Path, for_repair: bool) -> Result<(Vec<PathBuf>, Vec<Error>)> {
     let (mut directories, mut unwritten) = (Vec::new(), Vec::new());
     if server.join(STREAMS).is_dir() {
@@ -98,14 +97,12 @@ pub fn written_directories(server: &Path, for_repair: bool) -> Result<(Vec<PathB
 }
 
 /// Returns whether a log is the one at `/` of a server that has streams.
-#[doc(hidden)]
 pub fn has_streams(log: &Home) -> bool {
     let entries = ServerDirectory(log).scan().unwrap_or_default();
     entries.iter().any(|it| it.is_discarded() == Ok(false))
 }
 
 /// Returns a warning for each log below `streams/` that is not a stream. Returns none if that directory cannot be read.
-#[doc(hidden)]
 pub fn stray_warnings(server: &Path) -> Vec<String> {
     Strays::of(&home_at(server)).warnings().unwrap_or_default()
 }
@@ -176,7 +173,6 @@ pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
 }
 
 /// Returns a sentence for each log that a snapshot lacks, wholly or in part.
-#[doc(hidden)]
 pub fn missing_from_snapshot(directory: &Path) -> Result<Vec<String>> {
     Ok(manifest::lacks(&home_at(directory))?
         .unwrap_or_default()
@@ -185,50 +181,42 @@ pub fn missing_from_snapshot(directory: &Path) -> Result<Vec<String>> {
 }
 
 /// Returns the paths of the streams and files in a snapshot that its manifest does not list, and that a restore skips.
-#[doc(hidden)]
 pub fn unlisted_in_snapshot(directory: &Path) -> Result<Vec<String>> {
     Ok(Vec::from_iter(manifest::outdated(&home_at(directory))?))
 }
 
 /// Returns whether a log's directory has a metadata file with this name, and not another program's file.
-#[doc(hidden)]
 pub fn has_file(directory: &Path, name: &str) -> bool {
     directory.join(name).exists() && !foreign::metadata_files(directory).contains(&name)
 }
 
 /// Fails if a directory has other programs' files that a server there would take for its own.
-#[doc(hidden)]
 pub fn check_servable(directory: &Path) -> Result<()> {
     foreign::require_none(directory, &foreign::metadata_files(directory))
 }
 
 /// Fails if a directory has another program's file that a writer would take for a store.
-#[doc(hidden)]
 pub fn check_writable(directory: &Path) -> Result<()> {
     foreign::require_no_store(&DISK, directory)
 }
 
 /// Returns whether a file is named like an index, but has no store and belongs to another program.
-#[doc(hidden)]
 pub fn is_foreign_index(directory: &Path, name: &str) -> bool {
     foreign::is_index(&DISK, directory, name)
 }
 
 /// Returns a sentence for each stream that has vanished from a server's directory, or has lost a file that a stream need not have.
-#[doc(hidden)]
 pub fn missing_from_server(directory: &Path) -> Result<Vec<String>> {
     let losses = crate::streams::standalone::catalog::find_losses(&home_at(directory))?;
     Ok(losses.into_iter().map(|it| it.sentence).collect())
 }
 
 /// Gives up what [`missing_from_server`] finds. No server may be using the directory.
-#[doc(hidden)]
 pub fn accept_losses(directory: &Path) -> Result<()> {
     DirectStreams::open(home_at(directory), Mode::Write)?.close_after(DirectStreams::accept_losses)
 }
 
 /// Runs `repair` on a directory. If that is a snapshot, its manifest then has the new files, and still shows what is missing.
-#[doc(hidden)]
 pub fn with_manifest<T>(directory: &Path, repair: impl FnOnce() -> T) -> Result<T> {
     manifest::amend(directory, true, repair)
 }

@@ -82,7 +82,6 @@ impl DirectoryCopy {
     }
 
     /// Gives the copy a manifest, by which a restore recognizes missing parts.
-    #[doc(hidden)]
     pub fn add_manifest(&mut self) {
         self.capture.add_manifest();
         self.writer.has_manifest = true;

@@ -28,7 +28,6 @@ impl Mirror {
     }
 
     /// Returns whether a [warning](Mirror::warnings) is about deleted streams, deleted keys or redacted records that the copy may keep.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_keep_removed_data(&self) -> bool {
         let mut warnings = self.all_pairs().flat_map(|it| &it.warnings);

@@ -42,7 +42,6 @@ pub struct CopiedStreams {
     /// be read, without repair.
     pub damaged: Vec<Error>,
     /// A warning for each log below `streams/` that is not a stream. Only those with a stream's name were copied.
-    #[doc(hidden)]
     pub strays: Vec<String>,
 }
 
