@@ -12,8 +12,9 @@
 use std::{env, hint::black_box, path::Path, process::ExitCode};
 
 use proglog::{
-    Clock, Drafts, Durability, FileAccess, FsBackend, Log, NewRecord, Offset, Options, Result,
-    Verify,
+    Clock, Durability, Log, NewRecord, Offset, Options, Result, Verify,
+    embed::Drafts,
+    storage::{FileAccess, FsBackend},
 };
 
 /// The number of records that [`make_sealed`] writes.

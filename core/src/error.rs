@@ -16,7 +16,7 @@ const _: () = assert!(size_of::<Result<(), BoxedError>>() == size_of::<usize>())
 /// Match on the variant, never on the text, which may change. The text says what is wrong and what to do.
 ///
 /// ```
-/// # use proglog::{Log, MemoryBackend, Offset, Options};
+/// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
 /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
 /// use proglog::Error;
 /// match log.read(Offset(7)) {
@@ -183,7 +183,7 @@ pub enum Error {
     #[error("{0}")]
     InvalidArgument(String),
 
-    /// The file system, or another [`Backend`](crate::Backend) that holds the files, failed.
+    /// The file system, or another [`Backend`](crate::storage::Backend) that holds the files, failed.
     #[error("could not {action} {file}: {source}")]
     Io {
         /// The action that failed: "read", "write", "sync" and so on.
@@ -360,7 +360,7 @@ impl Error {
 }
 
 impl Error {
-    /// Returns whether the file is still being opened: see [`Backend::open`](crate::Backend::open). It is neither
+    /// Returns whether the file is still being opened: see [`Backend::open`](crate::storage::Backend::open). It is neither
     /// missing nor damaged, so propagate the error and let the caller retry.
     pub(crate) fn is_would_block(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::WouldBlock)

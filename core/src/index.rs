@@ -14,12 +14,12 @@ use std::sync::PoisonError;
 pub(crate) use self::holes::hole_in;
 use self::{cache::PositionCache, holes::Holes, positions::Positions};
 use crate::{
-    Error, Result, Tail, Views,
+    Error, Result,
     error::BoxedError,
     format::{ENTRY, ENTRY_BYTES, decode_entry, encode_entry},
     memory,
     storage::{
-        BackendFile,
+        BackendFile, Tail, Views,
         unreadable::{read_around, unreadable},
         zeros,
     },

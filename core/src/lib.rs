@@ -161,6 +161,9 @@ pub mod embed {
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     pub use crate::storage::fs::JournalOwner;
     #[cfg(not(target_family = "wasm"))]
+    #[doc(hidden)]
+    pub use crate::storage::fs::system;
+    #[cfg(not(target_family = "wasm"))]
     pub use crate::{log::Unfinished, storage::fs::CopyOwner};
     pub use crate::{
         log::{AgeClock, LastBatches, Sequencer},
@@ -181,33 +184,3 @@ pub use offset::Offset;
 pub use options::{AppendOptions, Clock, Durability, Options, Retention, Verify};
 pub use segment::Segment;
 pub use store::Store;
-
-// Programs written for version 0.5 import these names from the root.
-#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-#[doc(hidden)]
-pub use {
-    embed::JournalOwner,
-    ship::{Delivery, Destination, Receipt, Shipment, SourceId},
-    storage::{DirectoryLock, FileAccess, FsBackend, FsFile},
-};
-#[doc(hidden)]
-pub use {
-    embed::{AgeClock, Drafts, Extension, LastBatches, LogEnd, Sequencer},
-    format::{Frame, Frames},
-    maintain::{
-        Compacted, CompactedSegment, Compaction, Kept, LeftAlone, LeftAloneReason, Lost, Repair,
-        SetAside, SetAsideReason,
-    },
-    report::{Damage, Gaps, IndexState, Location, Report, SegmentReport, SegmentSummary, TornTail},
-    storage::{
-        Access, Backend, BackendFile, DefaultBackend, Limitation, MemoryBackend, MemoryFile, Tail,
-        Views,
-    },
-    testing::{Fault, FaultBackend, FaultFile, PowerCuts},
-};
-#[cfg(not(target_family = "wasm"))]
-#[doc(hidden)]
-pub use {
-    embed::{CopyOwner, Unfinished},
-    storage::fs::system,
-};

@@ -75,7 +75,7 @@ pub use self::{
 #[cfg(doc)]
 use crate::Options;
 use crate::{
-    Backend, DefaultBackend,
+    storage::{Backend, DefaultBackend},
     sync::atomic::Ordering::{AcqRel, Relaxed},
 };
 

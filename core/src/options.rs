@@ -240,7 +240,7 @@ impl Options {
 /// Options for a single append, which override the log's options. A [`Durability`] converts into this type.
 ///
 /// ```
-/// # use proglog::{Error, Log, MemoryBackend, Options};
+/// # use proglog::{Error, Log, Options, storage::MemoryBackend};
 /// use proglog::{AppendOptions, Durability, Offset};
 /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
 /// let first = AppendOptions::new().expected_next_offset(Offset(0)).durability(Durability::Written);
@@ -392,7 +392,7 @@ impl Retention {
 /// [`Log::durable_offset`](crate::Log::durable_offset) are durable.
 ///
 /// ```
-/// # use proglog::{Log, MemoryBackend, Offset, Options};
+/// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
 /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
 /// use proglog::Durability;
 /// log.append("survives a power cut")?; // Synced, unless the log's options say otherwise

@@ -12,7 +12,7 @@ fn many_logs_work_in_two_gibibytes_and_leave_room() -> Result<()> {
     let root = tempfile::tempdir().unwrap();
     let mut logs = Vec::new();
     for number in 0..100 {
-        let files = || proglog::FsBackend::open(root.path().join(number.to_string()));
+        let files = || proglog::storage::FsBackend::open(root.path().join(number.to_string()));
         Log::open_on(files()?, Options::new())?.append("first")?;
         let log = Log::open_on(files()?, Options::new())?;
         log.append_with("second", Durability::Written)?;

@@ -4,7 +4,7 @@
 
 use std::fs::File;
 
-use proglog::{Backend, FsBackend};
+use proglog::storage::{Backend, FsBackend};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 #[test]

@@ -16,7 +16,10 @@ use std::{
     time::Duration,
 };
 
-use proglog::{Compaction, Durability, Log, MemoryBackend, NewRecord, Offset, Options, Result};
+use proglog::{
+    Durability, Log, NewRecord, Offset, Options, Result, maintain::Compaction,
+    storage::MemoryBackend,
+};
 
 use crate::hooked::{Hooked, Moment};
 

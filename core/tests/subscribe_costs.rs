@@ -4,7 +4,7 @@
 
 use std::{fs, sync::mpsc::channel, thread, time::Duration};
 
-use proglog::{Clock, Durability, Log, MemoryBackend, Next, Offset, Options};
+use proglog::{Clock, Durability, Log, Next, Offset, Options, storage::MemoryBackend};
 use rustix::time::{ClockId, clock_gettime};
 
 #[test]

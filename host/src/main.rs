@@ -11,6 +11,6 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     cli::system::keep_to_one_c_heap();
-    proglog::FsBackend::keep_working_directory();
+    proglog::storage::FsBackend::keep_working_directory();
     cli::system::with_large_stack(cli::run)
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use proglog::{Drafts, Frames, Header, NewRecord, Offset, Record};
+use proglog::{Header, NewRecord, Offset, Record, embed::Drafts, format::Frames};
 use proglog_wasm::{Failure, Input, Memory, Session, abi};
 
 use crate::input::{SEAL, join, options, sample_frames, sealed, split};
@@ -126,7 +126,8 @@ pub(crate) fn check(input: &[u8]) {
         let frame = session.read(log, offset).unwrap();
         assert_eq!(Record::first_in(frame).unwrap().value(), value);
     }
-    let report: proglog::Report = serde_json::from_slice(session.verify(log).unwrap()).unwrap();
+    let report: proglog::report::Report =
+        serde_json::from_slice(session.verify(log).unwrap()).unwrap();
     assert!(report.is_sound(), "{report:?}");
 }
 

@@ -1,6 +1,10 @@
 //! Fuzzes frame parsing and recovery. Each part of the input is a file: its name, a newline, and its content.
 
-use proglog::{Error, Frame, Frames, Log, MemoryBackend, Offset, Record};
+use proglog::{
+    Error, Log, Offset, Record,
+    format::{Frame, Frames},
+    storage::MemoryBackend,
+};
 
 use crate::input::{
     SEAL, contents, halves, join, options, sample_frames, sample_log, sealed, split,

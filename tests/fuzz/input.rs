@@ -3,7 +3,10 @@
 use std::io::Write;
 
 use memchr::memmem;
-use proglog::{Backend, Clock, GapCause, Header, Log, MemoryBackend, NewRecord, Offset, Options};
+use proglog::{
+    Clock, GapCause, Header, Log, NewRecord, Offset, Options,
+    storage::{Backend, MemoryBackend},
+};
 use xxhash_rust::xxh3::xxh3_64;
 
 const SEPARATOR: &[u8] = b"\n====\n";
@@ -95,7 +98,7 @@ pub(crate) fn sample_log() -> MemoryBackend {
 pub(crate) fn sample_frames() -> Vec<u8> {
     let files = sample_log();
     let log = Log::open_read_only_on(files.clone(), options()).unwrap();
-    let store = |it: proglog::SegmentSummary| format!("{}.store", it.base);
+    let store = |it: proglog::report::SegmentSummary| format!("{}.store", it.base);
     let stores = log.segments().into_iter().map(store);
     stores.flat_map(|name| files.get(&name).unwrap()).collect()
 }

@@ -3,7 +3,7 @@
 
 use std::{fs, path::Path};
 
-use proglog::{Log, MemoryBackend, NewRecord, Offset};
+use proglog::{Log, NewRecord, Offset, storage::MemoryBackend};
 
 use crate::{
     input::{SEAL, contents, halves, has_any, join, options, sealed, split},

@@ -2,7 +2,10 @@
 
 use std::{cell::RefCell, collections::BTreeMap, io, rc::Rc};
 
-use proglog::{Access, Backend, BackendFile, Log};
+use proglog::{
+    Log,
+    storage::{Access, Backend, BackendFile},
+};
 use proglog_wasm::opfs::{Extent, Handle, Manifest, Opfs, Place, data_number};
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -13,7 +13,7 @@ use axum::{
     http::Request,
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use proglog::{Clock, Log, MemoryBackend, Options};
+use proglog::{Clock, Log, Options, storage::MemoryBackend};
 use proglog_host::{
     Engine, EngineKind, Home, Streams,
     http::{App, Guards, HttpOptions},

@@ -1,6 +1,9 @@
 //! Opens a log twice. `run` links the Android build of this program against glibc, whose file calls are alike.
 
-use proglog::{Error, FileAccess, FsBackend, Log, Options, Result};
+use proglog::{
+    Error, Log, Options, Result,
+    storage::{FileAccess, FsBackend},
+};
 
 fn main() -> Result<()> {
     let directory = std::env::args().nth(1).expect("a directory");

@@ -4,7 +4,9 @@
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
 use fastrand::Rng;
-use proglog::{Compaction, Durability, FsBackend, Log, NewRecord, Offset, Options};
+use proglog::{
+    Durability, Log, NewRecord, Offset, Options, maintain::Compaction, storage::FsBackend,
+};
 use tempfile::TempDir;
 
 use crate::{

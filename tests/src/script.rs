@@ -161,7 +161,7 @@ impl<'a> Session<'a> {
                 some([Number::from(location.segment), Number(location.position)])
             }
             Operation::Segments => {
-                let summary = |s: &proglog::SegmentSummary| {
+                let summary = |s: &proglog::report::SegmentSummary| {
                     [s.base.into(), s.next.into(), Number(s.store_bytes)]
                 };
                 some(log.segments()?.iter().map(summary).collect::<Vec<_>>())

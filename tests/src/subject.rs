@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use proglog::{Access, Backend, BackendFile, FileAccess, FsBackend, Log, MemoryBackend, Options};
+use proglog::{
+    Log, Options,
+    storage::{Access, Backend, BackendFile, FileAccess, FsBackend, MemoryBackend},
+};
 use proglog_host::{Engine, EngineKind, Mode, Result};
 use proglog_sandbox::sandboxed;
 use tempfile::TempDir;

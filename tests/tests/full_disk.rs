@@ -117,7 +117,7 @@ mod linux {
         log.append_batch(vec![NewRecord::new("21.5").key("kitchen"); 5000])
             .unwrap();
         log.redact(log.append("ends the segment").unwrap()).unwrap();
-        log.compact(&proglog::Compaction::new()).unwrap();
+        log.compact(&proglog::maintain::Compaction::new()).unwrap();
         disk.fill();
         let reader = Log::open_read_only(disk.log(), Options::new()).unwrap();
         for log in [log, reader] {

@@ -1,7 +1,7 @@
 //! Compares both libraries' public API with `{core,host}/public-api.txt`, so that no change goes unnoticed. Also
 //! compares the log in the sandbox with the native one.
 //!
-//! `make public-api` writes the lists. They omit hidden re-exports: `core/tests/log/structure.rs` checks the core's.
+//! `make public-api` writes the lists. They omit hidden items.
 
 use std::{
     collections::{BTreeSet, HashMap},

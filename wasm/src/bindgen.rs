@@ -4,7 +4,7 @@
 use std::io;
 
 use js_sys::{Error, Reflect, Uint8Array};
-use proglog::{Access, Backend, BackendFile};
+use proglog::storage::{Access, Backend, BackendFile};
 use wasm_bindgen::prelude::{JsValue, wasm_bindgen};
 
 use crate::{

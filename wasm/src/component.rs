@@ -7,7 +7,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use proglog::{Frames, FsBackend, Header, Offset, Record};
+use proglog::{Header, Offset, Record, format::Frames, storage::FsBackend};
 
 use self::bindings::exports::proglog::log::logs::{self as wit, Error};
 use crate::{
@@ -186,7 +186,7 @@ impl Storage for LockedDirectory {
         FsBackend::make_directory(path)?;
         self.0 = Some(bindings::lock(name).ok_or(proglog::Error::Locked { directory })?);
         let files = FsBackend::open_existing(path)?;
-        match proglog::Backend::limitations(&files).first() {
+        match proglog::storage::Backend::limitations(&files).first() {
             Some(limitation) => Err(proglog::Error::InvalidArgument(limitation.to_string())),
             None => Ok(files),
         }

@@ -19,7 +19,7 @@ use std::{
     rc::Rc,
 };
 
-use proglog::{Access, Backend};
+use proglog::storage::{Access, Backend};
 
 #[cfg(all(target_arch = "wasm32", target_os = "unknown"))]
 pub use self::sync_access::SyncAccessHandle;

@@ -9,12 +9,16 @@ mod tests;
 use std::{fmt::Display, io, time::Duration};
 
 use proglog::{
-    AppendOptions, Backend, Clock, Compaction, Drafts, Durability, Error, Frames, Gap, GapCause,
-    Limitation, Log, NewRecord, Offset, Options, Record, Retention, SegmentSummary,
+    AppendOptions, Clock, Durability, Error, Gap, GapCause, Log, NewRecord, Offset, Options,
+    Record, Retention,
     embed::{
-        ExternalSync,
+        Drafts, ExternalSync,
         memory::{self, OutOfMemory},
     },
+    format::Frames,
+    maintain::Compaction,
+    report::SegmentSummary,
+    storage::{Backend, Limitation},
 };
 use serde::Serialize;
 
@@ -280,7 +284,7 @@ impl<S: Storage> Session<S> {
         result(open.log.append_batch_with(records, options)?.start)
     }
 
-    /// Atomically appends the [drafts](proglog::Drafts) in a buffer from `alloc`, and returns the offset of the first.
+    /// Atomically appends the [drafts](proglog::embed::Drafts) in a buffer from `alloc`, and returns the offset of the first.
     /// For `promise` and `expected` see [`Promise`] and [`Expected`].
     ///
     /// # Errors

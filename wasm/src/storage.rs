@@ -4,8 +4,11 @@
 pub(crate) mod browser;
 
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-use proglog::FsBackend;
-use proglog::{Backend, Error, MemoryBackend, Result};
+use proglog::storage::FsBackend;
+use proglog::{
+    Error, Result,
+    storage::{Backend, MemoryBackend},
+};
 
 /// Finds the files of a log by the name passed to `open`.
 pub trait Storage {

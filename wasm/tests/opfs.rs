@@ -12,8 +12,10 @@ use std::{
 };
 
 use proglog::{
-    Access, Backend, BackendFile, Compaction, Error, Fault, FaultBackend, FsBackend, Log,
-    NewRecord, Offset, Options, Result,
+    Error, Log, NewRecord, Offset, Options, Result,
+    maintain::Compaction,
+    storage::{Access, Backend, BackendFile, FsBackend},
+    testing::{Fault, FaultBackend},
 };
 use proglog_wasm::opfs::{Manifest, Opfs};
 

@@ -81,7 +81,7 @@ impl<'a> NewRecord<'a> {
     /// timestamp. A record without a timestamp has no time of arrival either.
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, NewRecord, Offset, Options};
+    /// # use proglog::{Log, NewRecord, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// # let copy = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append(NewRecord::new("paid").timestamp_ms(1_700_000_000_000))?;
@@ -104,7 +104,7 @@ impl<'a> NewRecord<'a> {
     /// most [`Producer::ID_BYTES_MAX`] bytes; an empty id means no producer.
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// use proglog::NewRecord;
     /// let record = NewRecord::new("paid").producer("outbox", 4711);
@@ -164,7 +164,7 @@ impl ProducerLast {
 /// A name and a value that are stored with a record.
 ///
 /// ```
-/// # use proglog::{Log, MemoryBackend, Offset, Options};
+/// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
 /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
 /// use proglog::{Header, NewRecord};
 /// let headers = [Header::new("trace", "4bf9")];
@@ -208,7 +208,7 @@ impl From<(&str, &[u8])> for Header {
 /// A `Record<&[u8]>` borrows the bytes instead: see [`Scan::next_borrowed`](crate::Scan::next_borrowed).
 ///
 /// ```
-/// # use proglog::{Log, MemoryBackend, Offset, Options};
+/// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
 /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
 /// use proglog::NewRecord;
 /// log.append(NewRecord::new("paid").key("order-7").timestamp_ms(1_700_000_000_000))?;
@@ -263,7 +263,7 @@ impl<F: AsRef<[u8]>> Record<F> {
     /// `None` for a record without a timestamp.
     ///
     /// ```
-    /// # use proglog::{Clock, Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Clock, Log, Offset, Options, storage::MemoryBackend};
     /// use proglog::NewRecord;
     /// let options = Options::new().clock(Clock::custom(|| 1_800_000_000_000));
     /// let log = Log::open_on(MemoryBackend::new(), options)?;
@@ -280,7 +280,7 @@ impl<F: AsRef<[u8]>> Record<F> {
 
     /// Returns the latest timestamp in the log up to this record, or `None` if this record has no timestamp. This time
     /// never decreases from one record to the next, so it may be that of a removed record.
-    /// [`Sequencer::encode`](crate::Sequencer::encode) needs it.
+    /// [`Sequencer::encode`](crate::embed::Sequencer::encode) needs it.
     #[must_use]
     pub fn latest_ms(&self) -> Option<u64> {
         some_time(self.layout.latest_ms)
@@ -358,7 +358,7 @@ impl Record {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// use proglog::Record;
     /// log.append("paid")?;
@@ -395,7 +395,7 @@ impl<'a> Record<&'a [u8]> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// use proglog::Record;
     /// log.append_batch(["a", "b"])?;
@@ -526,7 +526,7 @@ impl Frame {
 /// this form.
 ///
 /// ```
-/// # use proglog::{Log, MemoryBackend, Offset, Options};
+/// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
 /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
 /// use proglog::format::Frames;
 /// log.append_batch(["a", "b"])?;

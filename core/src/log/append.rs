@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::{AppendOptions, Backend, Log, NewRecord, Offset, ProducerLast, Result};
+use crate::{AppendOptions, Log, NewRecord, Offset, ProducerLast, Result, storage::Backend};
 #[cfg(doc)]
 use crate::{Error, Options};
 
@@ -37,7 +37,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, NewRecord, Offset, Options};
+    /// # use proglog::{Log, NewRecord, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// assert_eq!(log.append("a value alone")?, Offset(0));
     /// assert_eq!(log.append(NewRecord::new("paid").key("order-7"))?, Offset(1));
@@ -64,7 +64,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Durability, Log, MemoryBackend, Options};
+    /// # use proglog::{Durability, Log, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append_with("page viewed", Durability::Buffered)?;
     /// log.append_with("order paid", Durability::Synced)?; // both are durable now
@@ -98,7 +98,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// assert_eq!(log.append_batch(["debit", "credit"])?, Offset(0)..Offset(2));
     /// # Ok::<(), proglog::Error>(())
@@ -121,7 +121,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// use proglog::Durability;
     /// let offsets = log.append_batch_with(["a", "b"], Durability::Buffered)?;
@@ -154,7 +154,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// use proglog::Durability;
     /// for line in ["a", "b", "c"] {
@@ -182,7 +182,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, NewRecord, Offset, Options};
+    /// # use proglog::{Log, NewRecord, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append(NewRecord::new("sent").producer("outbox", 4711))?;
     /// let last = log.producer_last("outbox")?.expect("it has appended");
@@ -203,7 +203,7 @@ impl<B: Backend> Log<B> {
     /// record.
     ///
     /// Appends use up the space, and closing the log frees what is left. A log in a directory also prepares some space
-    /// by itself; [`FsBackend::prepare`](crate::FsBackend::prepare) changes how much, or turns all preparing off.
+    /// by itself; [`FsBackend::prepare`](crate::storage::FsBackend::prepare) changes how much, or turns all preparing off.
     /// `reserve` does nothing if preparing is turned off, or if the log is in memory. `bytes` is
     /// silently capped at the active segment's remaining capacity. To reserve more, raise
     /// [`Options::segment_bytes_max`](crate::Options::segment_bytes_max).

@@ -11,7 +11,9 @@ use std::{
 use super::shared::awaited::queue::{AppendQueue, Outcome, Queued, poll_outcome};
 #[cfg(doc)]
 use crate::Error;
-use crate::{AppendOptions, Backend, Log, NewRecord, Offset, Result, sync::process::OwningProcess};
+use crate::{
+    AppendOptions, Log, NewRecord, Offset, Result, storage::Backend, sync::process::OwningProcess,
+};
 
 /// # Appending from async code
 impl<B: Backend> Log<B> {

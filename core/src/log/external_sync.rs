@@ -10,7 +10,7 @@ use super::{
         producer_table::{AWAITED_BATCHES_MAX, BATCHES_MAX},
     },
 };
-use crate::{AppendOptions, Backend, NewRecord, Offset, Result};
+use crate::{AppendOptions, NewRecord, Offset, Result, storage::Backend};
 
 #[doc(hidden)]
 impl<B: Backend> Log<B> {

@@ -4,8 +4,11 @@ use std::ops::Range;
 
 use super::shared::truncator::is_wide;
 use crate::{
-    AppendOptions, Backend, Error, Frame, Frames, GapCause, Log, NewRecord, Offset, Result, memory,
+    AppendOptions, Error, GapCause, Log, NewRecord, Offset, Result,
+    format::{Frame, Frames},
+    memory,
     segment::{Draft, SegmentFiles},
+    storage::Backend,
 };
 #[cfg(doc)]
 use crate::{Gap, Options, Record};
@@ -26,7 +29,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// # let copy = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append_batch(["a", "b", "c"])?;
@@ -94,7 +97,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Error, Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Error, Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append("zero")?;
     /// log.skip_to(Offset(3))?;
@@ -118,7 +121,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// use proglog::{Error, GapCause};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.skip_to_because(Offset(3), GapCause::Compacted)?;
@@ -130,7 +133,7 @@ impl<B: Backend> Log<B> {
         Ok(self.shared.appender.skip_to(next, cause)?)
     }
 
-    /// Appends the records that [`Drafts`](crate::Drafts) wrote into `drafts`, like [`Log::append_batch_with`].
+    /// Appends the records that [`Drafts`](crate::embed::Drafts) wrote into `drafts`, like [`Log::append_batch_with`].
     ///
     /// # Errors
     ///
@@ -139,7 +142,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// use proglog::{AppendOptions, NewRecord, embed::Drafts};
     /// let records = [NewRecord::new("a"), NewRecord::new("b").key("k")];
@@ -160,7 +163,7 @@ impl<B: Backend> Log<B> {
         self.append_batch_with(drafts.iter().map(Draft::record), options)
     }
 
-    /// Appends [`Drafts`](crate::Drafts) unchanged, provided that the log would encode their records
+    /// Appends [`Drafts`](crate::embed::Drafts) unchanged, provided that the log would encode their records
     /// identically. For a large batch this is faster than [`Log::append_drafts`], which copies and re-encodes them.
     ///
     /// Appends nothing and returns `None` if the drafts are empty, were encoded for another offset, do not match the
@@ -175,7 +178,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// use proglog::{Durability, NewRecord, embed::Drafts};
     /// let records = [NewRecord::new("a"), NewRecord::new("b")];
@@ -211,7 +214,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options, Record};
+    /// # use proglog::{Log, Offset, Options, Record, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append_batch(["a", "b"])?;
     /// let mut buffer = Vec::new();

@@ -7,7 +7,7 @@
 
 use std::ops::Range;
 
-use crate::{Frame, GapCause, Offset};
+use crate::{GapCause, Offset, format::Frame};
 
 /// This many of the newest checksums are always kept.
 const RECENT: usize = 1024;

@@ -1,8 +1,12 @@
 //! The methods that describe a log's state and its files.
 
-use crate::{Backend, Limitation, Location, Log, Offset, Report, Result, SegmentSummary};
 #[cfg(doc)]
 use crate::{Error, Gap};
+use crate::{
+    Log, Offset, Result,
+    report::{Location, Report, SegmentSummary},
+    storage::{Backend, Limitation},
+};
 
 /// # Inspecting
 impl<B: Backend> Log<B> {
@@ -10,7 +14,7 @@ impl<B: Backend> Log<B> {
     /// of a segment cannot be opened, its `store_bytes` is 0.
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new().segment_bytes_max(100))?;
     /// log.append(&[b'x'; 80])?;
     /// log.append(&[b'y'; 80])?;
@@ -40,7 +44,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append_batch(["a", "b"])?;
     /// let (first, second) = (log.locate(Offset(0))?, log.locate(Offset(1))?);
@@ -149,7 +153,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Options};
+    /// # use proglog::{Log, Options, storage::MemoryBackend};
     /// let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.check_poisoned()?;
     /// # Ok::<(), proglog::Error>(())

@@ -16,7 +16,8 @@ use shuttle::{
 };
 
 use crate::{
-    Backend, Clock, Durability, Error, FaultBackend, Log, Offset, Options, Record, Result,
+    Clock, Durability, Error, Log, Offset, Options, Record, Result,
+    storage::{Backend, fault::FaultBackend},
     sync::{simulated, thread},
 };
 

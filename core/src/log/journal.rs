@@ -11,8 +11,11 @@ use std::{
 };
 
 use crate::{
-    Backend, Error, FsBackend, JournalOwner, Log, Options, Result,
-    storage::fs::{server_directory::has_foreign_journal, show},
+    Error, Log, Options, Result,
+    storage::{
+        Backend, FsBackend,
+        fs::{JournalOwner, server_directory::has_foreign_journal, show},
+    },
 };
 
 /// A server begins a checkpoint within 20 seconds, even for a reader that has no permission to ask for one.

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use super::shared::{Shared, recover::Listing, remove_log};
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-use crate::FsBackend;
-use crate::{Backend, Log, Options, Result};
+use crate::storage::FsBackend;
 #[cfg(doc)]
-use crate::{Durability, Error, Limitation, Subscription};
+use crate::{Durability, Error, Subscription, storage::Limitation};
+use crate::{Log, Options, Result, storage::Backend};
 
 /// # Opening a directory
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
@@ -98,8 +98,8 @@ impl Log<FsBackend> {
     /// accessed and how much space is prepared. Otherwise this works like [`Log::open`]. A backend from
     /// [`FsBackend::open_read_only`] gives a read-only log.
     ///
-    /// With [`FileAccess::Calls`](crate::FileAccess::Calls) no file is mapped into memory, so each read costs a system
-    /// call and a copy. In return, it avoids [the risk of mapped files](crate::FileAccess::Mapped).
+    /// With [`FileAccess::Calls`](crate::storage::FileAccess::Calls) no file is mapped into memory, so each read costs a system
+    /// call and a copy. In return, it avoids [the risk of mapped files](crate::storage::FileAccess::Mapped).
     ///
     /// # Errors
     ///
@@ -153,7 +153,7 @@ impl<B: Backend> Log<B> {
     }
 
     /// Opens the log on a backend for reading only. Never writes to the backend. Another writer may append at the same
-    /// time. It may also truncate or reset the log if [`BackendFile::is_removed`](crate::BackendFile::is_removed)
+    /// time. It may also truncate or reset the log if [`BackendFile::is_removed`](crate::storage::BackendFile::is_removed)
     /// detects removed files, which it does not on Windows.
     ///
     /// # Errors
@@ -163,7 +163,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Error, Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Error, Log, Offset, Options, storage::MemoryBackend};
     /// let files = MemoryBackend::new();
     /// Log::open_on(files.clone(), Options::new())?.append("hello")?;
     /// let log = Log::open_read_only_on(files, Options::new())?;

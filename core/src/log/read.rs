@@ -1,8 +1,8 @@
 //! The methods that read records by offset. `shared/reader.rs` does the work.
 
-use crate::{Backend, Frames, Log, Offset, Record, Result};
 #[cfg(doc)]
 use crate::{Error, Gap, Options};
+use crate::{Log, Offset, Record, Result, format::Frames, storage::Backend};
 
 /// # Reading
 impl<B: Backend> Log<B> {
@@ -17,7 +17,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Error, Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Error, Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append("first")?;
     /// assert_eq!(log.read(Offset(0))?.value(), b"first");
@@ -41,7 +41,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append_batch(["a", "b", "c"])?;
     /// let records: Vec<_> = log.read_batch(Offset(1), 1 << 20)?.collect::<Result<_, _>>().unwrap();
@@ -67,7 +67,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Frames, Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, format::Frames, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append_batch(["a", "b", "c"])?;
     /// let mut buffer = Vec::new();
@@ -97,7 +97,7 @@ impl<B: Backend> Log<B> {
     /// thread appends first. If the log is empty, this is also its lowest offset.
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append_batch(["a", "b"])?;
     /// assert_eq!(log.next_offset(), Offset(2));
@@ -118,7 +118,7 @@ impl<B: Backend> Log<B> {
     /// [`Log::next_offset`].
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// use proglog::Durability;
     /// log.append_with("kept", Durability::Synced)?;

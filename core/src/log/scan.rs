@@ -15,8 +15,10 @@ use super::{
 #[cfg(doc)]
 use crate::Gap;
 use crate::{
-    Backend, Damaged, DefaultBackend, Error, Log, Offset, Record, Result, error::BoxedError,
+    Damaged, Error, Log, Offset, Record, Result,
+    error::BoxedError,
     format::Layout,
+    storage::{Backend, DefaultBackend},
 };
 
 /// How many bytes a scan reads at a time if the file is not mapped.
@@ -38,7 +40,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append_batch(["a", "b", "c"])?;
     /// let mut values = Vec::new();
@@ -89,7 +91,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, NewRecord, Offset, Options};
+    /// # use proglog::{Log, NewRecord, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// for hour in 0..24 {
     ///     log.append(NewRecord::new("tick").timestamp_ms(1_700_000_000_000 + hour * 3_600_000))?;
@@ -135,7 +137,7 @@ impl<B: Backend> Log<B> {
 /// An iterator over the records of a [`Log`], forwards and backwards: see [`Log::scan`].
 ///
 /// ```
-/// # use proglog::{Log, MemoryBackend, Offset, Options};
+/// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
 /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
 /// log.append_batch(["a", "b", "c"])?;
 /// let values = |scan: proglog::Scan<'_, _>| -> proglog::Result<Vec<Vec<u8>>> {
@@ -253,7 +255,7 @@ impl<'a, B: Backend> Scan<'a, B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Options};
+    /// # use proglog::{Log, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append_batch(["a", "b", "c"])?;
     /// let mut bytes = 0;

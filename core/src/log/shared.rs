@@ -68,8 +68,13 @@ use self::{
     writer::{Writer, WriterState},
 };
 use crate::{
-    Backend, Error, Offset, Options, Report, Result, error::BoxedError, file_names::is_snapshot,
-    segment::remove_files, storage::list_log, sync::atomic::AtomicUsize,
+    Error, Offset, Options, Result,
+    error::BoxedError,
+    file_names::is_snapshot,
+    report::Report,
+    segment::remove_files,
+    storage::{Backend, list_log},
+    sync::atomic::AtomicUsize,
 };
 
 /// The components of a log, from the highest to the lowest. All clones of a log, its subscriptions and its background

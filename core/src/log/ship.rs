@@ -7,7 +7,8 @@ use std::time::Duration;
 pub use self::destination::{Delivery, Destination, Shipment};
 use super::shared::outbox::{Receipt, SourceId};
 use crate::{
-    Backend, Error, Log, Offset, Record, Result,
+    Error, Log, Offset, Record, Result,
+    storage::Backend,
     sync::{MutexGuard, thread},
 };
 
@@ -50,7 +51,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let outbox = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// # let orders = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// outbox.append("2 apples")?;
@@ -105,7 +106,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Options};
+    /// # use proglog::{Log, Options, storage::MemoryBackend};
     /// # let outbox = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// # fn send_mail(idempotency_key: &str, text: &[u8]) -> std::io::Result<()> { Ok(()) }
     /// outbox.append("Your order is on its way.")?;
@@ -137,7 +138,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Options};
+    /// # use proglog::{Log, Options, storage::MemoryBackend};
     /// # let outbox = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// # let orders = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// outbox.append_batch(["2 apples", "3 pears"])?;

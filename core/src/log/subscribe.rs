@@ -15,7 +15,10 @@ use super::{
 #[cfg(not(target_family = "wasm"))]
 use crate::sync::Instant;
 use crate::{
-    Backend, DefaultBackend, Error, Frame, Log, Offset, Record, Result, error::BoxedError,
+    Error, Log, Offset, Record, Result,
+    error::BoxedError,
+    format::Frame,
+    storage::{Backend, DefaultBackend},
 };
 
 /// The number of bytes that a subscription reads at a time if the segment is not mapped into memory.
@@ -79,7 +82,7 @@ const READ_BYTES: usize = 256 << 10;
 /// # Example
 ///
 /// ```
-/// # use proglog::{Log, MemoryBackend, Next, Offset, Options};
+/// # use proglog::{Log, Next, Offset, Options, storage::MemoryBackend};
 /// use std::{thread, time::Duration};
 ///
 /// let log = Log::open_on(MemoryBackend::new(), Options::new())?;
@@ -135,7 +138,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append("a")?;
     /// let subscription = log.subscribe(Offset(1));
@@ -528,7 +531,11 @@ mod stream {
     use futures_core::Stream;
 
     use super::{Next, Subscription};
-    use crate::{Backend, DefaultBackend, Record, Result, log::shared::subscribers::Waiting};
+    use crate::{
+        Record, Result,
+        log::shared::subscribers::Waiting,
+        storage::{Backend, DefaultBackend},
+    };
     #[cfg(not(target_family = "wasm"))]
     use crate::{log::TimedWake, sync::Instant};
 
@@ -546,7 +553,7 @@ mod stream {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// use futures_lite::{StreamExt, future::block_on};
     ///
     /// let log = Log::open_on(MemoryBackend::new(), Options::new())?;
@@ -668,7 +675,7 @@ mod tests {
     use std::{thread, time::Duration};
 
     use super::*;
-    use crate::{MemoryBackend, Options};
+    use crate::{Options, storage::MemoryBackend};
 
     fn log() -> Log<MemoryBackend> {
         Log::open_on(MemoryBackend::new(), Options::new()).unwrap()

@@ -4,12 +4,14 @@ use std::slice;
 
 use super::examine::frame_before;
 use crate::{
-    BackendFile, Clock, Error, Frames, Index, NewRecord, Offset, Options, Record,
+    Clock, Error, Index, NewRecord, Offset, Options, Record,
     error::BoxedError,
     format::{
-        FrameRow, FrameToWrite, Framed, LENGTH_BYTES, RECORD_BYTES_LIMIT, Times, frame_bytes_max,
+        FrameRow, FrameToWrite, Framed, Frames, LENGTH_BYTES, RECORD_BYTES_LIMIT, Times,
+        frame_bytes_max,
     },
     memory,
+    storage::BackendFile,
     store::StoreFile,
 };
 
@@ -267,7 +269,7 @@ pub(super) fn map_only_whole_batches<F: BackendFile>(
 
 #[cfg(test)]
 mod tests {
-    use crate::{Log, MemoryBackend, NewRecord, Offset, Options};
+    use crate::{Log, NewRecord, Offset, Options, storage::MemoryBackend};
 
     /// Mixes small records, which share a buffer, with records that nearly fill the buffer and records that are written
     /// without it.

@@ -7,7 +7,9 @@ use super::{
     recovery::{SECTOR_BYTES, zeros_from},
 };
 use crate::{
-    Access, Backend, BackendFile, Offset, file_names::store_name, storage::PendingComparison,
+    Offset,
+    file_names::store_name,
+    storage::{Access, Backend, BackendFile, PendingComparison},
     store::StoreFile,
 };
 

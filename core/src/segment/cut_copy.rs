@@ -5,9 +5,10 @@ use super::{
     rewrite::SequentialWriter,
 };
 use crate::{
-    Access, Backend, Error, Offset,
+    Error, Offset,
     error::BoxedError,
     file_names::{CUT_SUFFIX, index_name, store_name},
+    storage::{Access, Backend},
 };
 
 const ZEROS: [u8; 4096] = [0; 4096];

@@ -6,10 +6,11 @@ use bytes::Bytes;
 
 use super::{Batch, Segment};
 use crate::{
-    Backend, Durability, Error, Frames, Header, NewRecord, Offset, Options, Record, Result,
+    Durability, Error, Header, NewRecord, Offset, Options, Record, Result,
     error::BoxedError,
-    format::{Check, LENGTH_BYTES, RECORD_BYTES_LIMIT, frame_bytes, parse_frame},
+    format::{Check, Frames, LENGTH_BYTES, RECORD_BYTES_LIMIT, frame_bytes, parse_frame},
     memory,
+    storage::Backend,
 };
 
 /// Buffered drafts up to this size share large, aligned writes, which save the kernel more than the copy costs.

@@ -8,10 +8,11 @@ use super::{
     rewrite::SequentialWriter,
 };
 use crate::{
-    Backend, Error, Offset, Options,
+    Error, Offset, Options,
     error::BoxedError,
     file_names::{index_name, rewritten_name},
     format::{ENTRY_BYTES, encode_entry},
+    storage::Backend,
 };
 
 impl<B: Backend> Segment<B> {

@@ -54,7 +54,7 @@ pub(crate) async fn may_be_set_aside<B: Backend>(backend: &B, record: &Record) -
     };
     // A restore that was killed leaves its copy in this directory, which no listing shows.
     if cfg!(not(target_os = "unknown"))
-        && (backend.open("streams.restoring", crate::Access::Read))
+        && (backend.open("streams.restoring", crate::storage::Access::Read))
             .is_err_and(|e| e.kind() == std::io::ErrorKind::InvalidInput)
     {
         return true;

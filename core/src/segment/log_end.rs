@@ -5,10 +5,10 @@ use super::{
     examine::{Ending, ending, takes_appends},
 };
 use crate::{
-    Backend, Offset, Options, Result,
+    Offset, Options, Result,
     file_names::{index_name, replacement_target, store_base, store_name},
     format::{ENTRY_BYTES, encode_entry, frame_bytes},
-    storage::list_log,
+    storage::{Backend, list_log},
 };
 
 /// The place in a closed log's files where the next record goes.
@@ -148,7 +148,7 @@ impl LogEnd {
         self.next.since(self.base) * ENTRY_BYTES
     }
 
-    /// Returns the result of appending `frames`, which a [`Sequencer`](crate::Sequencer) has encoded for the offsets
+    /// Returns the result of appending `frames`, which a [`Sequencer`](crate::embed::Sequencer) has encoded for the offsets
     /// from [`LogEnd::next_offset`] on. Only their lengths are read. Returns `None` if the last segment has no room
     /// for them, or if the last frame is incomplete.
     #[must_use]

@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use super::recovery::leading_gap;
 use crate::{
-    Error, Frames, Gap, Offset, Record, Result, Verify,
+    Error, Gap, Offset, Record, Result, Verify,
     error::{BoxedError, Damaged},
     format::{
-        Check, ENTRY_BYTES, LENGTH_BYTES, Layout, frame_bytes, has_checksum, parse_frame,
+        Check, ENTRY_BYTES, Frames, LENGTH_BYTES, Layout, frame_bytes, has_checksum, parse_frame,
         parse_framed, parse_gap,
     },
     index::Index,
@@ -625,7 +625,9 @@ impl<F: BackendFile> SegmentFiles<F> {
 mod tests {
     use std::{cell::RefCell, rc::Rc, sync::Arc};
 
-    use crate::{Durability, Gap, GapCause, MemoryBackend, NewRecord, Offset, Options, Segment};
+    use crate::{
+        Durability, Gap, GapCause, NewRecord, Offset, Options, Segment, storage::MemoryBackend,
+    };
 
     type Meanwhile = (Offset, Box<dyn FnOnce()>);
 

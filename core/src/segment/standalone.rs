@@ -8,10 +8,10 @@ use super::{
     settle_replacement, sync_directory,
 };
 use crate::{
-    Backend, BackendFile, Error, Offset, Options, Result,
+    Error, Offset, Options, Result,
     error::{BoxedError, Damaged},
     file_names::replacement_target,
-    storage::list_log,
+    storage::{Backend, BackendFile, list_log},
     store::Poison,
 };
 

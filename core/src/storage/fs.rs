@@ -31,9 +31,9 @@ use super::{
     Access, Backend, BackendFile,
     replace::{replace_by_cut_copy, write_cut_copy},
 };
-use crate::{Error, Limitation, Result, file_names, sync::process::OwningProcess};
 #[cfg(unix)]
-use crate::{Tail, Views};
+use crate::storage::{Tail, Views};
+use crate::{Error, Result, file_names, storage::Limitation, sync::process::OwningProcess};
 
 #[cfg(not(target_family = "wasm"))]
 static KEEPS_WORKING_DIRECTORY: std::sync::atomic::AtomicBool =

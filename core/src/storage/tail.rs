@@ -6,14 +6,14 @@ use std::{fmt, io, slice, sync::Arc};
 
 use self::region::Owner;
 pub(crate) use self::region::Region;
-use crate::Views;
+use crate::storage::Views;
 
 /// A block of memory that is filled once, from its start on. Filled bytes that readers can see never change. Records
 /// are encoded directly into it.
 ///
 /// The memory is on the heap ([`Tail::heap`]) or part of a mapped file ([`BackendFile::map_tail`]).
 ///
-/// [`BackendFile::map_tail`]: crate::BackendFile::map_tail
+/// [`BackendFile::map_tail`]: crate::storage::BackendFile::map_tail
 pub struct Tail {
     memory: Arc<Region>,
     /// The writer's copy of the region's frozen length.
@@ -55,7 +55,11 @@ impl Tail {
     /// Creates a tail from a writable map. Its first `filled` bytes are in use already, and end at `position` of the
     /// file.
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    pub(crate) fn mapped(map: crate::system::mapped::Map, filled: usize, position: u64) -> Self {
+    pub(crate) fn mapped(
+        map: crate::storage::fs::system::mapped::Map,
+        filled: usize,
+        position: u64,
+    ) -> Self {
         Self {
             filled,
             position: Some(position),
@@ -204,8 +208,12 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(4 << 20).unwrap();
         let memory = memmap2::MmapRaw::map_raw(file.as_file()).unwrap();
-        let share = crate::system::AddressShare::take(4 << 20).unwrap();
-        let mut tail = Tail::mapped(crate::system::mapped::Map::new(memory, share), 0, 0);
+        let share = crate::storage::fs::system::AddressShare::take(4 << 20).unwrap();
+        let mut tail = Tail::mapped(
+            crate::storage::fs::system::mapped::Map::new(memory, share),
+            0,
+            0,
+        );
         let pages = tail.pages();
         tail.spare()[..5].copy_from_slice(b"frame");
         drop(tail);

@@ -75,7 +75,7 @@ pub(crate) fn read_around(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Access, Backend, FaultBackend};
+    use crate::storage::{Access, Backend, fault::FaultBackend};
 
     #[test]
     fn only_the_blocks_that_cannot_be_read_are_given_up() {

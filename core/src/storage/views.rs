@@ -18,7 +18,7 @@ const VIEWS: usize = 8;
 #[cfg(target_family = "wasm")]
 const VIEWS: usize = 1;
 
-/// A mapped file, as [`BackendFile::map`](crate::BackendFile::map) returns it. Records are slices of it, which keep the
+/// A mapped file, as [`BackendFile::map`](crate::storage::BackendFile::map) returns it. Records are slices of it, which keep the
 /// file mapped.
 pub struct Views {
     region: Arc<Region>,

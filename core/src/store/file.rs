@@ -5,12 +5,12 @@ use std::{io, ops::Range, sync::PoisonError};
 use bytes::Bytes;
 
 use crate::{
-    Error, Tail, Views,
+    Error,
     error::BoxedError,
     format::{LENGTH_BYTES, frame_bytes},
     memory,
     storage::{
-        BackendFile, PendingComparison,
+        BackendFile, PendingComparison, Tail, Views,
         unreadable::{BLOCK_BYTES, read_around},
         zeros,
     },
@@ -663,7 +663,7 @@ mod tests {
     use std::{cell::RefCell, rc::Rc};
 
     use super::*;
-    use crate::{Access, Backend, MemoryBackend, MemoryFile};
+    use crate::storage::{Access, Backend, MemoryBackend, MemoryFile};
 
     /// A file that records which of its handles was used for each sync.
     #[derive(Debug)]

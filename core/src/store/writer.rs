@@ -4,10 +4,10 @@ use std::ops::RangeInclusive;
 
 use super::{StoreFile, file::TailView};
 use crate::{
-    Error, Tail,
+    Error,
     error::BoxedError,
     format::frame_bytes,
-    storage::{BackendFile, prefetch},
+    storage::{BackendFile, Tail, prefetch},
 };
 
 /// Size of the frame buffer when writing into preallocated space. Equals `PREPARED_AT_A_TIME`, so that writes match the
@@ -425,7 +425,10 @@ impl StoreWriter {
 #[cfg(test)]
 mod tests {
     use super::{BUFFER_BYTES, BUFFER_BYTES_MAX};
-    use crate::{Access, Backend, MemoryBackend, Store, Tail};
+    use crate::{
+        Store,
+        storage::{Access, Backend, MemoryBackend, Tail},
+    };
 
     #[test]
     fn a_store_takes_a_large_buffer_only_once_it_has_filled_a_small_one() {

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use proglog::{
-    Access, Backend, BackendFile, Durability, Error, Gap, IndexState, Log, Offset, Record,
+    Durability, Error, Gap, Log, Offset, Record,
+    report::IndexState,
+    storage::{Access, Backend, BackendFile},
 };
 
 use crate::{

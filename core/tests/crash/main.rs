@@ -19,7 +19,9 @@ mod workload;
 use std::{ops::Range, time::Instant};
 
 use proglog::{
-    Access, Backend, BackendFile, Durability, Error, Fault, FaultBackend, Log, Offset, Options,
+    Durability, Error, Log, Offset, Options,
+    storage::{Access, Backend, BackendFile},
+    testing::{Fault, FaultBackend},
 };
 
 use self::{

@@ -12,8 +12,10 @@ use std::{
 
 use fastrand::Rng;
 use proglog::{
-    Access, Backend, BackendFile, Delivery, Destination, Durability, Error, Fault, FaultBackend,
-    FaultFile, Log, Offset, Options, Result, Shipment,
+    Durability, Error, Log, Offset, Options, Result,
+    ship::{Delivery, Destination, Shipment},
+    storage::{Access, Backend, BackendFile},
+    testing::{Fault, FaultBackend, FaultFile},
 };
 
 const STEPS: usize = 14;

@@ -11,7 +11,11 @@ use std::{
     },
 };
 
-use proglog::{Access, Backend, BackendFile, FaultBackend, FaultFile, Log, Tail};
+use proglog::{
+    Log,
+    storage::{Access, Backend, BackendFile, Tail},
+    testing::{FaultBackend, FaultFile},
+};
 use twox_hash::XxHash3_64;
 
 /// A planted bug. The disk then behaves as if the log had a bug, for example as if it forgot to sync a file.

@@ -5,7 +5,10 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
-use proglog::{Durability, Fault, FaultBackend};
+use proglog::{
+    Durability,
+    testing::{Fault, FaultBackend},
+};
 
 use crate::{
     check::{How, check},

@@ -3,8 +3,8 @@
 use std::{io::ErrorKind, time::Duration};
 
 use proglog::{
-    AppendOptions, Compaction, Drafts, Durability, Error, Log, MemoryBackend, NewRecord, Offset,
-    Options, Retention,
+    AppendOptions, Durability, Error, Log, NewRecord, Offset, Options, Retention, embed::Drafts,
+    maintain::Compaction, storage::MemoryBackend,
 };
 
 use crate::{

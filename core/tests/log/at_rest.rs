@@ -9,7 +9,10 @@
 
 use std::{collections::BTreeMap, fs, ops::Range};
 
-use proglog::{Backend, Clock, FileAccess, FsBackend, Log, MemoryBackend, Offset, Options, Result};
+use proglog::{
+    Clock, Log, Offset, Options, Result,
+    storage::{Backend, FileAccess, FsBackend, MemoryBackend},
+};
 
 const ENTRY_BYTES: usize = 12;
 

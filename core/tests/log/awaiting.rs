@@ -7,8 +7,8 @@ use std::{
 
 use futures_lite::{FutureExt, future::block_on};
 use proglog::{
-    AppendOptions, Durability, Error, Header, Log, MemoryBackend, NewRecord, Offset, Options,
-    Result,
+    AppendOptions, Durability, Error, Header, Log, NewRecord, Offset, Options, Result,
+    storage::MemoryBackend,
 };
 use tempfile::tempdir;
 

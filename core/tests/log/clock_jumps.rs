@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use proglog::{Clock, Log, MemoryBackend, NewRecord, Offset, Options, Result, Retention};
+use proglog::{Clock, Log, NewRecord, Offset, Options, Result, Retention, storage::MemoryBackend};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 

@@ -8,7 +8,9 @@ use std::{
     thread,
 };
 
-use proglog::{Compaction, Error, Log, MemoryBackend, NewRecord, Offset, Options, Result};
+use proglog::{
+    Error, Log, NewRecord, Offset, Options, Result, maintain::Compaction, storage::MemoryBackend,
+};
 use tempfile::tempdir;
 
 use crate::hooked::Hooked;

@@ -18,8 +18,9 @@ use std::{
 };
 
 use proglog::{
-    Access, Backend, BackendFile, Compaction, Durability, Error, LeftAloneReason, Log,
-    MemoryBackend, NewRecord, Offset, Options, Record, Result,
+    Durability, Error, Log, NewRecord, Offset, Options, Record, Result,
+    maintain::{Compaction, LeftAloneReason},
+    storage::{Access, Backend, BackendFile, MemoryBackend},
 };
 
 use super::hooked::{Hooked, Moment};

@@ -7,8 +7,11 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use proglog::{
-    Access, Backend, BackendFile, Clock, Compaction, Error, Fault, FaultBackend, GapCause,
-    IndexState, LeftAloneReason, Log, MemoryBackend, NewRecord, Offset, Options, Result,
+    Clock, Error, GapCause, Log, NewRecord, Offset, Options, Result,
+    maintain::{Compaction, LeftAloneReason},
+    report::IndexState,
+    storage::{Access, Backend, BackendFile, MemoryBackend},
+    testing::{Fault, FaultBackend},
 };
 
 const NOW_MS: u64 = 1_700_000_000_000;

@@ -2,7 +2,10 @@
 
 use std::sync::{Arc, Mutex};
 
-use proglog::{Access, Backend, BackendFile, Log, MemoryBackend, Offset, Options};
+use proglog::{
+    Log, Offset, Options,
+    storage::{Access, Backend, BackendFile, MemoryBackend},
+};
 
 use crate::hooked::Hooked;
 

@@ -10,8 +10,8 @@ use std::{
 };
 
 use proglog::{
-    Compaction, Gap, GapCause, Log, MemoryBackend, NewRecord, Offset, Options, Result, Retention,
-    Unfinished,
+    Gap, GapCause, Log, NewRecord, Offset, Options, Result, Retention, embed::Unfinished,
+    maintain::Compaction, storage::MemoryBackend,
 };
 use tempfile::tempdir;
 

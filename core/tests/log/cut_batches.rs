@@ -1,6 +1,9 @@
 //! Tests that the part of a batch that a truncation has kept survives damage to its index.
 
-use proglog::{Backend, Log, MemoryBackend, Offset, Options, Result};
+use proglog::{
+    Log, Offset, Options, Result,
+    storage::{Backend, MemoryBackend},
+};
 
 fn open(files: &MemoryBackend) -> Result<Log<MemoryBackend>> {
     Log::open_on(files.clone(), Options::new())

@@ -10,8 +10,9 @@ use std::{
 };
 
 use proglog::{
-    Access, Backend, BackendFile, Clock, Durability, Error, Fault, FaultBackend, Log, Offset,
-    Options,
+    Clock, Durability, Error, Log, Offset, Options,
+    storage::{Access, Backend, BackendFile},
+    testing::{Fault, FaultBackend},
 };
 
 fn options() -> Options {

@@ -6,8 +6,11 @@ use std::{
 };
 
 use proglog::{
-    Access, Backend, Delivery, Destination, Drafts, Error, FaultBackend, Index, Log, LogEnd,
-    MemoryBackend, NewRecord, Offset, Options, Segment, Sequencer, Shipment, Store,
+    Error, Index, Log, NewRecord, Offset, Options, Segment, Store,
+    embed::{Drafts, LogEnd, Sequencer},
+    ship::{Delivery, Destination, Shipment},
+    storage::{Access, Backend, MemoryBackend},
+    testing::FaultBackend,
 };
 
 use crate::hooked::Hooked;

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use proglog::{
-    Access, Backend, BackendFile, Clock, Drafts, Durability, Error, Fault, FaultBackend, Gap,
-    GapCause, Header, Log, MemoryBackend, NewRecord, Offset, Options,
+    Clock, Durability, Error, Gap, GapCause, Header, Log, NewRecord, Offset, Options,
+    embed::Drafts,
+    storage::{Access, Backend, BackendFile, MemoryBackend},
+    testing::{Fault, FaultBackend},
 };
 
 const DURABILITIES: [Durability; 3] = [

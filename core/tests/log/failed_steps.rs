@@ -3,7 +3,9 @@
 use std::sync::{Arc, Mutex};
 
 use proglog::{
-    Backend, Durability, Error, Fault, FaultBackend, Log, MemoryBackend, Offset, Options, Result,
+    Durability, Error, Log, Offset, Options, Result,
+    storage::{Backend, MemoryBackend},
+    testing::{Fault, FaultBackend},
 };
 
 use super::{

@@ -5,8 +5,9 @@
 use std::{fs, path::Path};
 
 use proglog::{
-    Access, Backend, BackendFile, Clock, Damaged, Durability, Error, Fault, FaultBackend, Log,
-    Offset, Options, Record, Result,
+    Clock, Damaged, Durability, Error, Log, Offset, Options, Record, Result,
+    storage::{Access, Backend, BackendFile},
+    testing::{Fault, FaultBackend},
 };
 
 fn options() -> Options {

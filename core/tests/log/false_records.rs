@@ -1,8 +1,9 @@
 //! Neither a kill nor a bad sector produces a record that nobody has appended.
 
 use proglog::{
-    Access, Backend, Clock, Damaged, Error, FaultBackend, Log, MemoryBackend, NewRecord, Offset,
-    Options, Result, Store,
+    Clock, Damaged, Error, Log, NewRecord, Offset, Options, Result, Store,
+    storage::{Access, Backend, MemoryBackend},
+    testing::FaultBackend,
 };
 
 fn open<B: Backend>(files: B) -> Result<Log<B>> {

@@ -3,8 +3,9 @@
 use std::{sync::mpsc, thread, time::Duration};
 
 use proglog::{
-    Backend, Durability, Error, Fault, FaultBackend, Log, MemoryBackend, Next, Offset, Options,
-    Result,
+    Durability, Error, Log, Next, Offset, Options, Result,
+    storage::{Backend, MemoryBackend},
+    testing::{Fault, FaultBackend},
 };
 
 use super::{

@@ -10,7 +10,10 @@ use std::{
 };
 
 use futures_lite::future::block_on;
-use proglog::{Durability, Error, FileAccess, FsBackend, Log, Offset, Options, Result};
+use proglog::{
+    Durability, Error, Log, Offset, Options, Result,
+    storage::{FileAccess, FsBackend},
+};
 
 const DISK_BYTES: u64 = 4 << 20;
 

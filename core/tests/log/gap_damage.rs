@@ -8,7 +8,8 @@
 use std::{collections::BTreeMap, thread};
 
 use proglog::{
-    Backend, Clock, Error, Gap, GapCause, Log, MemoryBackend, Offset, Options, Record, Result,
+    Clock, Error, Gap, GapCause, Log, Offset, Options, Record, Result,
+    storage::{Backend, MemoryBackend},
 };
 
 /// The number of offsets in a large gap. The index has no room for this many entries, so the gap gets a segment of its

@@ -8,7 +8,8 @@
 use std::{collections::BTreeMap, time::Instant};
 
 use proglog::{
-    Backend, Clock, Error, Gap, GapCause, Log, MemoryBackend, NewRecord, Offset, Options, Result,
+    Clock, Error, Gap, GapCause, Log, NewRecord, Offset, Options, Result,
+    storage::{Backend, MemoryBackend},
 };
 use twox_hash::XxHash3_64;
 

@@ -7,7 +7,9 @@
 )]
 
 use proglog::{
-    Access, Backend, BackendFile, Durability, FaultBackend, Log, Offset, Options, Result,
+    Durability, Log, Offset, Options, Result,
+    storage::{Access, Backend, BackendFile},
+    testing::FaultBackend,
 };
 
 /// Each segment holds ten records, so there are three segments.

@@ -3,7 +3,10 @@
 
 use std::{collections::BTreeMap, ffi::OsString, fs, io};
 
-use proglog::{Access, Backend, Durability, FsBackend, FsFile, Log, Offset, Options, Result};
+use proglog::{
+    Durability, Log, Offset, Options, Result,
+    storage::{Access, Backend, FsBackend, FsFile},
+};
 use tempfile::{TempDir, tempdir};
 
 use super::small_logs::{fill, segments_of};

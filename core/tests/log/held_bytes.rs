@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, fs, hint::black_box, io::ErrorKind, path::Path};
 
 use proglog::{
-    Access, Backend, BackendFile, Durability, Error, FsBackend, Log, NewRecord, Offset, Options,
-    Segment, Store,
+    Durability, Error, Log, NewRecord, Offset, Options, Segment, Store,
+    storage::{Access, Backend, BackendFile, FsBackend},
 };
 use tempfile::tempdir;
 

@@ -8,8 +8,10 @@ use std::{
 };
 
 use proglog::{
-    Compaction, Durability, Error, FileAccess, FsBackend, IndexState, Log, NewRecord, Offset,
-    Options,
+    Durability, Error, Log, NewRecord, Offset, Options,
+    maintain::Compaction,
+    report::IndexState,
+    storage::{FileAccess, FsBackend},
 };
 use tempfile::TempDir;
 

@@ -7,8 +7,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use proglog::{
-    Access, Backend, BackendFile, MemoryBackend, MemoryFile, storage::PendingComparison,
+use proglog::storage::{
+    Access, Backend, BackendFile, MemoryBackend, MemoryFile, PendingComparison,
 };
 
 /// The hook. Its arguments are the operation's name, the file name and, for "read", the byte count.

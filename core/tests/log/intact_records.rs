@@ -7,8 +7,9 @@
 use std::ops::Range;
 
 use proglog::{
-    Access, Backend, BackendFile, Clock, Durability, Fault, FaultBackend, Log, MemoryBackend,
-    Offset, Options, Result, Segment,
+    Clock, Durability, Log, Offset, Options, Result, Segment,
+    storage::{Access, Backend, BackendFile, MemoryBackend},
+    testing::{Fault, FaultBackend},
 };
 
 fn options() -> Options {

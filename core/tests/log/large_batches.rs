@@ -1,6 +1,9 @@
 //! Tests batches larger than the write buffer. They are written in parts, which may end in the middle of a frame.
 
-use proglog::{Durability, FileAccess, FsBackend, Log, Offset, Options};
+use proglog::{
+    Durability, Log, Offset, Options,
+    storage::{FileAccess, FsBackend},
+};
 
 #[test]
 fn every_record_is_read_wherever_the_parts_end() {

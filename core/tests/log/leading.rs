@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use proglog::{Error, Log, MemoryBackend, Offset, Options, Result};
+use proglog::{Error, Log, Offset, Options, Result, storage::MemoryBackend};
 
 use super::hooked::Hooked;
 

@@ -1,8 +1,9 @@
 //! Checks that maintenance hides neither lost records nor a failed sync.
 
 use proglog::{
-    Durability, Error, Fault, FaultBackend, Gap, GapCause, Log, MemoryBackend, Offset, Options,
-    Result,
+    Durability, Error, Gap, GapCause, Log, Offset, Options, Result,
+    storage::MemoryBackend,
+    testing::{Fault, FaultBackend},
 };
 
 #[test]

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use proglog::{
-    AgeClock, AppendOptions, Clock, Compaction, Drafts, Error, Gap, GapCause, Log, MemoryBackend,
-    NewRecord, Offset, Options, Result, Retention, Sequencer,
+    AppendOptions, Clock, Error, Gap, GapCause, Log, NewRecord, Offset, Options, Result, Retention,
+    embed::{AgeClock, Drafts, Sequencer},
+    maintain::Compaction,
+    storage::MemoryBackend,
 };
 
 #[test]

@@ -8,8 +8,9 @@
 use std::ops::Range;
 
 use proglog::{
-    Access, Backend, BackendFile, Damaged, Durability, Error, Fault, FaultBackend, Log,
-    MemoryBackend, NewRecord, Offset, Options, Result,
+    Damaged, Durability, Error, Log, NewRecord, Offset, Options, Result,
+    storage::{Access, Backend, BackendFile, MemoryBackend},
+    testing::{Fault, FaultBackend},
 };
 
 use super::hooked::{Hooked, Moment};

@@ -10,8 +10,10 @@ use std::{
 };
 
 use proglog::{
-    Access, Backend, BackendFile, Clock, Compaction, Error, Fault, FaultBackend, FaultFile, Log,
-    NewRecord, Offset, Options, Result, Retention,
+    Clock, Error, Log, NewRecord, Offset, Options, Result, Retention,
+    maintain::Compaction,
+    storage::{Access, Backend, BackendFile},
+    testing::{Fault, FaultBackend, FaultFile},
 };
 
 /// A disk that refuses to open an existing file the first time. After that, the file counts as ready and can be opened.

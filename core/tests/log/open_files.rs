@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use proglog::{
-    Backend, Compaction, Durability, Error, FaultBackend, Log, NewRecord, Offset, Options, Result,
-    Retention,
+    Durability, Error, Log, NewRecord, Offset, Options, Result, Retention, maintain::Compaction,
+    storage::Backend, testing::FaultBackend,
 };
 use tempfile::tempdir;
 
@@ -45,7 +45,7 @@ fn removals<B: Backend>() -> [Removal<B>; 5] {
 }
 
 fn names(directory: &Path) -> Vec<String> {
-    proglog::FsBackend::open_read_only(directory)
+    proglog::storage::FsBackend::open_read_only(directory)
         .unwrap()
         .list()
         .unwrap()

@@ -3,7 +3,10 @@
 use std::fs;
 
 use proglog::{
-    Error, Fault, FaultBackend, Log, MemoryBackend, Offset, Options, Result, Unfinished,
+    Error, Log, Offset, Options, Result,
+    embed::Unfinished,
+    storage::MemoryBackend,
+    testing::{Fault, FaultBackend},
 };
 use tempfile::tempdir;
 

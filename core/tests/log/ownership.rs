@@ -9,7 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Compaction, Durability, Log, MemoryBackend, NewRecord, Offset, Options, Result};
+use proglog::{
+    Durability, Log, NewRecord, Offset, Options, Result, maintain::Compaction,
+    storage::MemoryBackend,
+};
 
 use crate::hooked::{Hooked, Moment};
 

@@ -5,8 +5,11 @@
 use std::{ops::Range, thread, time::Duration};
 
 use proglog::{
-    AppendOptions, Backend, BackendFile, Clock, Compaction, Drafts, Durability, Error, Fault,
-    FaultBackend, Log, MemoryBackend, NewRecord, Offset, Options, ProducerLast, Result,
+    AppendOptions, Clock, Durability, Error, Log, NewRecord, Offset, Options, ProducerLast, Result,
+    embed::Drafts,
+    maintain::Compaction,
+    storage::{Backend, BackendFile, MemoryBackend},
+    testing::{Fault, FaultBackend},
 };
 
 fn options() -> Options {
@@ -455,7 +458,8 @@ fn damaged_records_are_stepped_over() -> Result<()> {
     log.close()?;
     for place in damaged {
         let store = format!("{}.store", place.segment);
-        let file = proglog::Backend::open(&disk, &store, proglog::Access::Write).unwrap();
+        let file = proglog::storage::Backend::open(&disk, &store, proglog::storage::Access::Write)
+            .unwrap();
         file.write_at(&[0xff], place.position + 12).unwrap();
     }
     let log = Log::open_on(disk, options().segment_bytes_max(400))?;
@@ -481,11 +485,15 @@ fn a_missing_stretch_is_stepped_over_at_once() -> Result<()> {
         let log = Log::open_on(other.clone(), options().initial_offset(initial_offset))?;
         log.append(record("a", sequence))?;
         log.close()?;
-        for name in proglog::Backend::list(&other).unwrap() {
-            let from = proglog::Backend::open(&other, &name, proglog::Access::Read).unwrap();
+        for name in proglog::storage::Backend::list(&other).unwrap() {
+            let from =
+                proglog::storage::Backend::open(&other, &name, proglog::storage::Access::Read)
+                    .unwrap();
             let mut bytes = vec![0; usize::try_from(from.len().unwrap()).unwrap()];
             from.read_at(&mut bytes, 0).unwrap();
-            let to = proglog::Backend::open(&disk, &name, proglog::Access::Create).unwrap();
+            let to =
+                proglog::storage::Backend::open(&disk, &name, proglog::storage::Access::Create)
+                    .unwrap();
             to.write_at(&bytes, 0).unwrap();
         }
     }
@@ -717,7 +725,7 @@ fn a_producer_is_found_before_and_after_what_is_not_there() {
     let last = send(&log, 31);
     assert_eq!(last, Offset(1_000));
     assert!(
-        log.compact(&proglog::Compaction::new())
+        log.compact(&proglog::maintain::Compaction::new())
             .unwrap()
             .records_removed
             > 0

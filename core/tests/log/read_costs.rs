@@ -6,8 +6,10 @@ use std::{
 };
 
 use proglog::{
-    Access, Backend, BackendFile, Durability, IndexState, Log, MemoryBackend, Offset, Options,
+    Durability, Log, Offset, Options,
     format::{ENTRY_BYTES, decode_entry},
+    report::IndexState,
+    storage::{Access, Backend, BackendFile, MemoryBackend},
 };
 
 use crate::hooked::Hooked;

@@ -11,8 +11,9 @@ use std::{
 };
 
 use proglog::{
-    Access, Backend, BackendFile, Damaged, Error, Fault, FaultBackend, FaultFile, Log,
-    MemoryBackend, NewRecord, Offset, Options, Result,
+    Damaged, Error, Log, NewRecord, Offset, Options, Result,
+    storage::{Access, Backend, BackendFile, MemoryBackend},
+    testing::{Fault, FaultBackend, FaultFile},
 };
 
 fn options() -> Options {
@@ -283,7 +284,7 @@ fn a_missing_segment_is_damage_and_the_others_read() -> Result<()> {
     }
     let middle = log.segments()[2].base;
     log.close()?;
-    proglog::Backend::remove(&files, &format!("{middle}.store")).unwrap();
+    proglog::storage::Backend::remove(&files, &format!("{middle}.store")).unwrap();
 
     let log = Log::open_on(files, options())?;
     assert!(matches!(

@@ -7,8 +7,10 @@ use std::{
 };
 
 use proglog::{
-    Clock, Compaction, Durability, Error, Fault, FaultBackend, Gap, GapCause, Log, MemoryBackend,
-    NewRecord, Offset, Options, Result,
+    Clock, Durability, Error, Gap, GapCause, Log, NewRecord, Offset, Options, Result,
+    maintain::Compaction,
+    storage::MemoryBackend,
+    testing::{Fault, FaultBackend},
 };
 
 use crate::hooked::{Hooked, Moment};
@@ -21,7 +23,7 @@ fn options() -> Options {
 
 /// Returns whether any file contains `bytes`.
 fn has(files: &MemoryBackend, bytes: &[u8]) -> bool {
-    use proglog::Backend;
+    use proglog::storage::Backend;
     let names = files.list().unwrap();
     let mut contents = names.iter().filter_map(|name| files.get(name));
     contents.any(|content| content.windows(bytes.len()).any(|window| window == bytes))

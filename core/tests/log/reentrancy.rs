@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use proglog::{Durability, Error, Log, MemoryBackend, NewRecord, Next, Offset, Result};
+use proglog::{Durability, Error, Log, NewRecord, Next, Offset, Result, storage::MemoryBackend};
 
 use super::{
     hooked::Hooked,
@@ -123,7 +123,7 @@ mod wakers {
     }
 
     /// Runs `action` when a subscription at the log's end is woken, as long as the result exists.
-    fn on_wake<B: proglog::Backend>(log: &Log<B>, action: Action) -> impl Sized + use<B> {
+    fn on_wake<B: proglog::storage::Backend>(log: &Log<B>, action: Action) -> impl Sized + use<B> {
         let mut stream = log.subscribe(log.next_offset()).into_stream();
         let waker = Waker::from(Arc::new(Task(Mutex::new(Some(action)))));
         assert!(

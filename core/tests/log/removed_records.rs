@@ -2,7 +2,7 @@
 
 use std::num::NonZero;
 
-use proglog::{Error, Log, MemoryBackend, Next, Offset, Options, Result};
+use proglog::{Error, Log, Next, Offset, Options, Result, storage::MemoryBackend};
 
 use super::small_logs::{fill, segments_of};
 

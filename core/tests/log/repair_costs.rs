@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use proglog::{Log, MemoryBackend, Offset, Options, Result};
+use proglog::{Log, Offset, Options, Result, storage::MemoryBackend};
 
 use super::hooked::Hooked;
 

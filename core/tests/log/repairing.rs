@@ -7,8 +7,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use proglog::{
-    Access, Backend, BackendFile, Clock, Compaction, Damaged, Error, Fault, FaultBackend, GapCause,
-    Log, MemoryBackend, NewRecord, Offset, Options, Repair, Result,
+    Clock, Damaged, Error, GapCause, Log, NewRecord, Offset, Options, Result,
+    maintain::{Compaction, Repair},
+    storage::{Access, Backend, BackendFile, MemoryBackend},
+    testing::{Fault, FaultBackend},
 };
 
 fn options() -> Options {

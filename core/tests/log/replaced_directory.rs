@@ -4,7 +4,8 @@
 use std::{fs, io::ErrorKind};
 
 use proglog::{
-    Access, AppendOptions, Backend, Durability, Error, FsBackend, Log, NewRecord, Options,
+    AppendOptions, Durability, Error, Log, NewRecord, Options,
+    storage::{Access, Backend, FsBackend},
 };
 
 #[test]

@@ -15,7 +15,8 @@ use std::{
 };
 
 use proglog::{
-    Access, Backend, BackendFile, Durability, FsBackend, FsFile, Log, Options, Tail, Views,
+    Durability, Log, Options,
+    storage::{Access, Backend, BackendFile, FsBackend, FsFile, Tail, Views},
 };
 
 /// A directory that pauses in some calls, so that other threads can run, and counts the bytes that `read_at` reads.

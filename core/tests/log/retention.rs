@@ -13,8 +13,9 @@ use std::{
 };
 
 use proglog::{
-    Backend, Clock, Compaction, Durability, Error, Log, MemoryBackend, NewRecord, Offset, Options,
-    Result, Retention,
+    Clock, Durability, Error, Log, NewRecord, Offset, Options, Result, Retention,
+    maintain::Compaction,
+    storage::{Backend, MemoryBackend},
 };
 
 use crate::hooked::Hooked;

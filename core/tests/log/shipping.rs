@@ -12,8 +12,10 @@ use std::{
 };
 
 use proglog::{
-    Backend, Compaction, Durability, Error, Fault, FaultBackend, Header, Log, MemoryBackend,
-    NewRecord, Offset, Options, Result, Retention,
+    Durability, Error, Header, Log, NewRecord, Offset, Options, Result, Retention,
+    maintain::Compaction,
+    storage::{Backend, MemoryBackend},
+    testing::{Fault, FaultBackend},
 };
 
 use super::hooked::{Hooked, Moment};

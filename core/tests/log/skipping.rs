@@ -2,7 +2,9 @@
 //! nothing of it.
 
 use proglog::{
-    Backend, Error, Fault, FaultBackend, GapCause, Log, MemoryBackend, Next, Offset, Options,
+    Error, GapCause, Log, Next, Offset, Options,
+    storage::{Backend, MemoryBackend},
+    testing::{Fault, FaultBackend},
 };
 
 const RECORD: &str = "a record";

@@ -1,6 +1,6 @@
 //! Builds logs with a few records in each segment.
 
-use proglog::{Backend, Log, Options, Result};
+use proglog::{Log, Options, Result, storage::Backend};
 
 /// Returns options with `records` records in each segment.
 pub(crate) fn segments_of(records: u64) -> Options {

@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-use proglog::{Durability, Error, FsBackend, Log, Offset, Options, Unfinished};
+use proglog::{Durability, Error, Log, Offset, Options, embed::Unfinished, storage::FsBackend};
 use tempfile::tempdir;
 
 const SNAPSHOTS: usize = 50;

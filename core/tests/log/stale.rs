@@ -9,7 +9,8 @@ use std::{
 };
 
 use proglog::{
-    Access, Backend, BackendFile, Durability, Error, Log, MemoryBackend, Offset, Options,
+    Durability, Error, Log, Offset, Options,
+    storage::{Access, Backend, BackendFile, MemoryBackend},
 };
 
 use super::hooked::Hooked;

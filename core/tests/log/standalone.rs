@@ -1,8 +1,9 @@
 //! `Store`, `Index` and `Segment` keep their promises without a log around them.
 
 use proglog::{
-    Access, Backend, Error, Fault, FaultBackend, FaultFile, Index, Log, MemoryBackend, NewRecord,
-    Offset, Options, Result, Segment, Store,
+    Error, Index, Log, NewRecord, Offset, Options, Result, Segment, Store,
+    storage::{Access, Backend, MemoryBackend},
+    testing::{Fault, FaultBackend, FaultFile},
 };
 
 fn file(disk: &FaultBackend, name: &str) -> FaultFile {

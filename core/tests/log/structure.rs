@@ -1,30 +1,10 @@
-//! Tests of the crate's structure: its released paths, and the direction of its imports.
+//! Tests the direction of the crate's imports.
 
 use std::{
     collections::HashMap,
     fs,
     path::{Path, PathBuf},
 };
-
-/// Compiles only if the root still has every name of version 0.5, and none is deprecated.
-#[deny(deprecated)]
-#[allow(unused_imports, reason = "the imports are the test")]
-mod released_paths {
-    #[cfg(feature = "stream")]
-    use proglog::SubscriptionStream;
-    use proglog::{
-        Access, AgeClock, AppendOptions, Appending, Backend, BackendFile, Clock, Compacted,
-        CompactedSegment, Compaction, CopyOwner, Damage, Damaged, DefaultBackend, Delivery,
-        Destination, DirectoryLock, Drafts, Durability, Error, Extension, Fault, FaultBackend,
-        FaultFile, FileAccess, Frame, Frames, FsBackend, FsFile, Gap, GapCause, Gaps, Header,
-        Index, IndexState, JournalOwner, Kept, LastBatches, LeftAlone, LeftAloneReason, Limitation,
-        Location, Log, LogEnd, Lost, MemoryBackend, MemoryFile, NewRecord, Next, Offset, Options,
-        PowerCuts, Producer, ProducerLast, Receipt, Record, Repair, Report, Result, Retention,
-        Scan, Segment, SegmentReport, SegmentSummary, Sequencer, SetAside, SetAsideReason,
-        Shipment, SourceId, Store, Subscription, Tail, TornTail, Unfinished, Verify, Views, format,
-        system,
-    };
-}
 
 /// The top-level modules, lowest first. Each may import only from those before it.
 const LAYERS: &str = "offset gap error memory file_names report steps sync storage format options index store segment log lib";

@@ -17,8 +17,9 @@ use std::{
 };
 
 use proglog::{
-    Backend, Clock, Durability, Error, Fault, FaultBackend, FsBackend, Log, MemoryBackend, Next,
-    Offset, Options, Record, Subscription,
+    Clock, Durability, Error, Log, Next, Offset, Options, Record, Subscription,
+    storage::{Backend, FsBackend, MemoryBackend},
+    testing::{Fault, FaultBackend},
 };
 use tempfile::TempDir;
 
@@ -775,7 +776,7 @@ fn offsets_that_are_not_there_are_stepped_over() {
     }
     log.skip_to(Offset(100)).unwrap();
     log.append("after").unwrap();
-    let compacted = log.compact(&proglog::Compaction::new()).unwrap();
+    let compacted = log.compact(&proglog::maintain::Compaction::new()).unwrap();
     assert!(compacted.records_removed > 0, "{compacted:?}");
     log.skip_to(Offset(200)).unwrap();
 

@@ -6,7 +6,8 @@ use std::sync::{
 };
 
 use proglog::{
-    Compaction, Drafts, Durability, Log, MemoryBackend, NewRecord, Offset, Options, Result,
+    Durability, Log, NewRecord, Offset, Options, Result, embed::Drafts, maintain::Compaction,
+    storage::MemoryBackend,
 };
 
 use super::{hooked::Hooked, small_logs::segments_of};

@@ -1,8 +1,9 @@
 //! Recovery costs what the index does not confirm, and trusts neither the page cache nor a wrong index.
 
 use proglog::{
-    Access, Backend, BackendFile, Clock, Durability, Error, Fault, FaultBackend, Log,
-    MemoryBackend, Offset, Options, Result,
+    Clock, Durability, Error, Log, Offset, Options, Result,
+    storage::{Access, Backend, BackendFile, MemoryBackend},
+    testing::{Fault, FaultBackend},
 };
 
 fn options() -> Options {
@@ -27,7 +28,7 @@ fn overwrite(disk: &FaultBackend, name: &str, bytes: &[u8], position: u64) {
 #[test]
 #[cfg(target_os = "linux")]
 fn opening_after_a_kill_costs_the_unconfirmed_bytes_and_one_read_of_the_zeros() -> Result<()> {
-    use proglog::{FileAccess, FsBackend};
+    use proglog::storage::{FileAccess, FsBackend};
     use rustix::fs::{AtFlags, CWD, StatxFlags, statfs, statx};
     use std::fs;
 

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use proglog::{
-    Clock, Damaged, Durability, Error, FaultBackend, Log, MemoryBackend, Offset, Options, Result,
+    Clock, Damaged, Durability, Error, Log, Offset, Options, Result, storage::MemoryBackend,
+    testing::FaultBackend,
 };
 
 const SECTOR: usize = 512;

@@ -13,8 +13,10 @@ use std::{
 };
 
 use proglog::{
-    Backend, Clock, Compaction, Durability, Error, Fault, FaultBackend, Log, MemoryBackend,
-    NewRecord, Offset, Options, Result, Retention,
+    Clock, Durability, Error, Log, NewRecord, Offset, Options, Result, Retention,
+    maintain::Compaction,
+    storage::{Backend, MemoryBackend},
+    testing::{Fault, FaultBackend},
 };
 
 use super::hooked::{Hooked, Moment};

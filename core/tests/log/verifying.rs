@@ -3,7 +3,9 @@
 use std::{num::NonZero, thread};
 
 use proglog::{
-    Access, Backend, BackendFile, Durability, Log, MemoryBackend, Offset, Options, Report,
+    Durability, Log, Offset, Options,
+    report::Report,
+    storage::{Access, Backend, BackendFile, MemoryBackend},
 };
 
 fn options() -> Options {

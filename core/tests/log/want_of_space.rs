@@ -3,7 +3,8 @@
 use std::{cell::Cell, io, rc::Rc};
 
 use proglog::{
-    Access, Backend, BackendFile, Error, Log, MemoryBackend, MemoryFile, Offset, Options, Result,
+    Error, Log, Offset, Options, Result,
+    storage::{Access, Backend, BackendFile, MemoryBackend, MemoryFile},
 };
 
 /// A small in-memory disk that tracks its free space. Only file contents take space. The log preallocates by writing

@@ -3,7 +3,7 @@
 mod following;
 mod producers;
 
-use proglog::{Frame, Gap, GapCause, Location, NewRecord, Offset, Record};
+use proglog::{Gap, GapCause, NewRecord, Offset, Record, format::Frame, report::Location};
 
 pub use self::{
     following::Following,

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use proglog::{Frame, Offset};
+use proglog::{Offset, format::Frame};
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 
 use crate::{

@@ -2,7 +2,10 @@
 
 use std::ops::Range;
 
-use proglog::{Frame, Frames, Gap, Offset};
+use proglog::{
+    Gap, Offset,
+    format::{Frame, Frames},
+};
 
 use super::scan::{READ_BYTES, next_frame};
 use crate::{Engine, Error, ErrorKind, Result};

@@ -7,9 +7,12 @@ use std::{
 };
 
 use proglog::{
-    AppendOptions, Compacted, Compaction, Durability, Frames, Gap, GapCause, Limitation, Location,
-    NewRecord, Next, Offset, ProducerLast, Record, Report, Retention, SegmentReport,
-    SegmentSummary,
+    AppendOptions, Durability, Gap, GapCause, NewRecord, Next, Offset, ProducerLast, Record,
+    Retention,
+    format::Frames,
+    maintain::{Compacted, Compaction},
+    report::{Location, Report, SegmentReport, SegmentSummary},
+    storage::Limitation,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

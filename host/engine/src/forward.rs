@@ -11,10 +11,10 @@ macro_rules! forward {
     (reads to $via:path) => {
         $crate::forward! { to $via {
             fn read(offset: proglog::Offset) -> proglog::Record;
-            fn read_batch(from: proglog::Offset, bytes_max: usize) -> proglog::Frames;
+            fn read_batch(from: proglog::Offset, bytes_max: usize) -> proglog::format::Frames;
             fn first_since(timestamp_ms: u64) -> proglog::Offset;
             fn retained_from(retention: &proglog::Retention, now_ms: Option<u64>) -> proglog::Offset;
-            fn locate(offset: proglog::Offset) -> proglog::Location;
+            fn locate(offset: proglog::Offset) -> proglog::report::Location;
             fn refresh() -> ();
         }}
     };
@@ -23,8 +23,8 @@ macro_rules! forward {
             fn lowest_offset() -> proglog::Offset;
             fn next_offset() -> proglog::Offset;
             fn durable_offset() -> proglog::Offset;
-            fn recovery_report() -> proglog::Report;
-            fn segments() -> Vec<proglog::SegmentSummary>;
+            fn recovery_report() -> proglog::report::Report;
+            fn segments() -> Vec<proglog::report::SegmentSummary>;
         }}
     };
     (changes to $via:path) => {
@@ -43,11 +43,11 @@ macro_rules! forward {
     };
     (long work to $read:path, $change:path) => {
         $crate::forward! { to $read {
-            fn verify() -> proglog::Report;
+            fn verify() -> proglog::report::Report;
         }}
         $crate::forward! { to $change {
             fn producer_last(id: &[u8]) -> Option<proglog::ProducerLast>;
-            fn compact(compaction: &proglog::Compaction) -> proglog::Compacted;
+            fn compact(compaction: &proglog::maintain::Compaction) -> proglog::maintain::Compacted;
             fn redact(offset: proglog::Offset) -> bool;
         }}
     };

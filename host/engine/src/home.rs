@@ -2,7 +2,7 @@
 
 use std::{fmt, path::Path, sync::Arc};
 
-use proglog::{Frame, Options};
+use proglog::{Options, format::Frame};
 
 use crate::{
     Engine, Mode, Result,

@@ -6,7 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Compacted, Compaction, Offset};
+use proglog::{
+    Offset,
+    maintain::{Compacted, Compaction},
+};
 
 use crate::{
     Error, ErrorKind, Result,

@@ -15,8 +15,10 @@ use std::{
 };
 
 use proglog::{
-    Backend, FileAccess, Frames, FsBackend, Limitation, Log, Offset, Options, Record, Report,
-    SegmentReport,
+    Log, Offset, Options, Record,
+    format::Frames,
+    report::{Report, SegmentReport},
+    storage::{Backend, FileAccess, FsBackend, Limitation},
 };
 
 use self::following::Following;

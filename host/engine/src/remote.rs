@@ -16,8 +16,11 @@ use base64::{
     prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD},
 };
 use proglog::{
-    AppendOptions, Compacted, Compaction, Durability, Frame, Frames, GapCause, Location, NewRecord,
-    Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
+    AppendOptions, Durability, GapCause, NewRecord, Offset, Options, ProducerLast, Record,
+    Retention,
+    format::{Frame, Frames},
+    maintain::{Compacted, Compaction},
+    report::{Location, Report, SegmentSummary},
 };
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -19,8 +19,8 @@ use std::{
 };
 
 use proglog::{
-    AppendOptions, Durability, GapCause, Location, NewRecord, Offset, Options, Record,
-    system::OwningProcess,
+    AppendOptions, Durability, GapCause, NewRecord, Offset, Options, Record,
+    embed::system::OwningProcess, report::Location,
 };
 
 use crate::{

@@ -2,7 +2,10 @@
 
 use std::iter;
 
-use proglog::{Frame, Frames, Offset, Record};
+use proglog::{
+    Offset, Record,
+    format::{Frame, Frames},
+};
 
 use crate::{Error, ErrorKind, Result};
 

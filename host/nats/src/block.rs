@@ -2,7 +2,10 @@
 //! a block of its own, split across several messages. See core/FORMAT.md for the format.
 
 use bytes::Bytes;
-use proglog::{Frame, Frames, Offset};
+use proglog::{
+    Offset,
+    format::{Frame, Frames},
+};
 use proglog_engine::blocks::frames_from;
 pub(super) use proglog_engine::blocks::records;
 
@@ -224,7 +227,7 @@ fn damaged(message: &Message, why: &str) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use proglog::{Log, MemoryBackend, Options};
+    use proglog::{Log, Options, storage::MemoryBackend};
 
     use super::*;
 

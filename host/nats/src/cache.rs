@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use proglog::{Frames, Offset};
+use proglog::{Offset, format::Frames};
 
 use crate::{
     block::{Block, Head},

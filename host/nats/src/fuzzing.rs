@@ -1,6 +1,6 @@
 //! Checks the invariants of block encoding, for `make fuzz`.
 
-use proglog::{Frames, Offset};
+use proglog::{Offset, format::Frames};
 
 use crate::{
     ErrorKind,
@@ -69,7 +69,8 @@ pub fn check(header: &str, payload: &[u8]) -> bool {
 
 #[test]
 fn a_written_block_has_the_properties() {
-    let log = proglog::Log::open_on(proglog::MemoryBackend::new(), Default::default()).unwrap();
+    let log =
+        proglog::Log::open_on(proglog::storage::MemoryBackend::new(), Default::default()).unwrap();
     log.append_batch(["one", "two"]).unwrap();
     let frames = log.read_batch(Offset(0), 1 << 20).unwrap();
     for is_split in [false, true] {

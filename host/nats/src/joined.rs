@@ -22,7 +22,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Durability, Frame, Options};
+use proglog::{Durability, Options, format::Frame};
 use proglog_engine::{
     catalog::{Catalog, Keys, LIFE_MAX},
     home::{JoinedHome, Wake, Watching},

@@ -28,7 +28,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Durability, Frame, Options};
+use proglog::{Durability, Options, format::Frame};
 use proglog_engine::{
     Engine, Error, ErrorKind, Mode, RemoteAccess, Result, Subscription, copy, gap_error,
     home::{CONFIG_FILE, HomeBackend, STREAMS, Wake, Watching},

@@ -13,8 +13,11 @@ use std::{
 };
 
 use proglog::{
-    AppendOptions, Compacted, Compaction, Durability, Frame, Frames, GapCause, Location, NewRecord,
-    Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
+    AppendOptions, Durability, GapCause, NewRecord, Offset, Options, ProducerLast, Record,
+    Retention,
+    format::{Frame, Frames},
+    maintain::{Compacted, Compaction},
+    report::{Location, Report, SegmentSummary},
 };
 use proglog_engine::{
     blocks::{Following, gap_until, locate},

@@ -4,7 +4,10 @@
 
 use std::ops::Range;
 
-use proglog::{LastBatches, Offset, Options, Sequencer};
+use proglog::{
+    Offset, Options,
+    embed::{LastBatches, Sequencer},
+};
 use proglog_engine::blocks::{PRODUCER_WINDOW_BYTES, PRODUCER_WINDOW_FRAMES, find_producers};
 use serde::Deserialize;
 

@@ -3,7 +3,7 @@
 use std::{error::Error as StdError, path::Path};
 
 use async_nats::ConnectOptions;
-use proglog::FsBackend;
+use proglog::storage::FsBackend;
 use proglog_engine::{Error, ErrorKind, Result, remote::authorities, secret, wire::crypto};
 use rustls::{
     ClientConfig, RootCertStore,

@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{AppendOptions, Frame, NewRecord, Offset, Options, Sequencer};
+use proglog::{AppendOptions, NewRecord, Offset, Options, embed::Sequencer, format::Frame};
 use proglog_engine::joined::lost_race;
 
 use self::joined::Race;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use proglog::{Frame, Options};
+use proglog::{Options, format::Frame};
 use proglog_engine::{
     Engine, Error, ErrorKind, Mode, Result,
     catalog::{Catalog, LIFE_MAX},

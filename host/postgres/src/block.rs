@@ -1,7 +1,10 @@
 //! A block is a run of consecutive frames, stored in one row. The frames are the same as in a store file.
 
 use bytes::Bytes;
-use proglog::{Frame, Frames, Gap, GapCause, Offset};
+use proglog::{
+    Gap, GapCause, Offset,
+    format::{Frame, Frames},
+};
 use proglog_engine::{Error, ErrorKind, Result};
 
 /// The maximum size of a block with more than one frame. Every read fetches whole blocks.

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Frame, Offset};
+use proglog::{Offset, format::Frame};
 use proglog_engine::{
     Error, ErrorKind, Result,
     copy::joined,

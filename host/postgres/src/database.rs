@@ -68,7 +68,7 @@ impl PostgresDatabase {
         options.password_file = options
             .password_file
             .as_deref()
-            .map(proglog::FsBackend::anchored);
+            .map(proglog::storage::FsBackend::anchored);
         let pool = Arc::new(Pool::new(Address::parse(url, &options)?, options));
         schema::prepare(&pool)?;
         pool.watch_hosts();

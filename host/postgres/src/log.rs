@@ -9,8 +9,11 @@ mod writer;
 use std::{ops::Range, sync::Mutex};
 
 use proglog::{
-    AppendOptions, Compacted, Compaction, Durability, Frame, Frames, GapCause, Location, NewRecord,
-    Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
+    AppendOptions, Durability, GapCause, NewRecord, Offset, Options, ProducerLast, Record,
+    Retention,
+    format::{Frame, Frames},
+    maintain::{Compacted, Compaction},
+    report::{Location, Report, SegmentSummary},
 };
 use proglog_engine::{
     Engine, Error, ErrorKind, Mode, Result, Subscription,

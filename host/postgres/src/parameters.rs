@@ -10,7 +10,7 @@ use std::{
 };
 
 use percent_encoding::percent_decode_str;
-use proglog::FsBackend;
+use proglog::storage::FsBackend;
 use proglog_engine::{Error, ErrorKind, Result};
 
 /// The parameters that have a variable.

@@ -2,7 +2,10 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use proglog::{Backend, FsBackend, Log};
+use proglog::{
+    Log,
+    storage::{Backend, FsBackend},
+};
 use proglog_engine::lock;
 
 use super::{guest::Guest, guest_log::Runner};

@@ -6,7 +6,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use proglog::{Access, Backend, BackendFile, FsFile, Offset, Options, Record, embed::ReadHistory};
+use proglog::{
+    Offset, Options, Record,
+    embed::ReadHistory,
+    storage::{Access, Backend, BackendFile, FsFile},
+};
 use proglog_engine::{lock, native::files_to_read, reopening::Opener};
 
 use super::{

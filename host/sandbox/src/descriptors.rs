@@ -21,7 +21,7 @@ impl DescriptorBudget {
 
     /// Returns a budget of the process's limit divided by `divisor`.
     pub(super) fn fraction(divisor: u64) -> Self {
-        let limit = proglog::system::descriptor_limit().unwrap_or(u64::MAX);
+        let limit = proglog::embed::system::descriptor_limit().unwrap_or(u64::MAX);
         Self::new(limit / divisor)
     }
 

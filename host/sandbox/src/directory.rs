@@ -16,9 +16,9 @@ use std::{
 
 use cap_std::fs::{DirEntry, OpenOptions};
 use proglog::{
-    Access, Backend, BackendFile, FsBackend,
+    embed::system::uninterrupted,
     format::{STORE_SUFFIX, base_in_name},
-    system::uninterrupted,
+    storage::{Access, Backend, BackendFile, FsBackend},
 };
 use proglog_engine::lock;
 use wasi_common::{
@@ -321,7 +321,7 @@ impl WasiDir for GuestDir {
         let file = uninterrupted(|| shared.entries.open_with(path, &options));
         let file = file.map(cap_std::fs::File::into_std);
         #[cfg(unix)]
-        let file = file.and_then(proglog::system::off_standard_streams);
+        let file = file.and_then(proglog::embed::system::off_standard_streams);
         let file = Arc::new(shared.host.adopt(file.map_err(for_guest)?, path));
         let is_revoked = Arc::clone(&shared.is_revoked);
         *lock(&shared.opened) = Some(OpenFile {

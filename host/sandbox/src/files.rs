@@ -14,7 +14,10 @@ use std::{
     },
 };
 
-use proglog::{BackendFile, FsFile, Offset};
+use proglog::{
+    Offset,
+    storage::{BackendFile, FsFile},
+};
 use proglog_abi::Span;
 use proglog_engine::lock;
 use wasi_common::{Error, snapshots::preview_1::types::Errno};

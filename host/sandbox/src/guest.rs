@@ -18,9 +18,12 @@ use std::{
 
 use bytes::Bytes;
 use proglog::{
-    Access, AgeClock, AppendOptions, Backend, BackendFile, Clock, Damaged, Drafts, Durability,
-    Frames, FsBackend, GapCause, Location, NewRecord, Offset, Options, ProducerLast, Record,
-    Report, Retention, SegmentSummary, system::AddressShare,
+    AppendOptions, Clock, Damaged, Durability, GapCause, NewRecord, Offset, Options, ProducerLast,
+    Record, Retention,
+    embed::{AgeClock, Drafts, system::AddressShare},
+    format::Frames,
+    report::{Location, Report, SegmentSummary},
+    storage::{Access, Backend, BackendFile, FsBackend},
 };
 use proglog_abi::{self as abi, Expected, Flags, Promise, Span};
 use proglog_engine::failed;

@@ -13,7 +13,10 @@ use std::{
 
 use cap_fs_ext::MetadataExt;
 use cap_std::fs::Metadata;
-use proglog::{BackendFile, FsFile, system::uninterrupted};
+use proglog::{
+    embed::system::uninterrupted,
+    storage::{BackendFile, FsFile},
+};
 use wasi_common::{
     Error, WasiFile,
     file::{FileType, Filestat},

@@ -11,9 +11,11 @@ use std::{
 };
 
 use proglog::{
-    AppendOptions, Backend, Durability, Frames, GapCause, Location, NewRecord, Offset, Options,
-    Record, Retention,
+    AppendOptions, Durability, GapCause, NewRecord, Offset, Options, Record, Retention,
     embed::{Postponed, retention_interval},
+    format::Frames,
+    report::Location,
+    storage::Backend,
 };
 use proglog_engine::{
     failed, forward, lock,

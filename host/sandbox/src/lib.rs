@@ -49,7 +49,10 @@ use std::{
 };
 
 use proglog::{
-    Backend, Frames, Limitation, Location, NewRecord, Offset, Options, Record, Retention,
+    NewRecord, Offset, Options, Record, Retention,
+    format::Frames,
+    report::Location,
+    storage::{Backend, Limitation},
 };
 pub use proglog_engine::{Engine, Error, ErrorKind, Mode, Records, Result, Subscription};
 use proglog_engine::{
@@ -167,7 +170,7 @@ impl WasmLog {
     ) -> Result<Self> {
         if mode == Mode::Write {
             Self::check_options(&options)?;
-            proglog::FsBackend::make_directory(directory.as_ref())?;
+            proglog::storage::FsBackend::make_directory(directory.as_ref())?;
         }
         Self::open_existing(directory.as_ref(), mode, options, limits)
     }

@@ -7,9 +7,12 @@ use std::{
 };
 
 use proglog::{
-    AgeClock, Backend, Compacted, Compaction, Gap, LeftAloneReason, Offset, ProducerLast, Report,
-    Retention,
+    Gap, Offset, ProducerLast, Retention,
+    embed::AgeClock,
     format::{STORE_SUFFIX, base_in_name},
+    maintain::{Compacted, Compaction, LeftAloneReason},
+    report::Report,
+    storage::Backend,
 };
 use proglog_abi::Work;
 use proglog_engine::lock;

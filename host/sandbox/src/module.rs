@@ -1,6 +1,6 @@
 //! Loads the wasm module once per process.
 
-use proglog::system::{AddressShare, PerProcess};
+use proglog::embed::system::{AddressShare, PerProcess};
 use wasmtime::{Engine, InstancePre, Linker, Module};
 
 use super::{lazy::TryLazy, ticker::Ticker, wasi};

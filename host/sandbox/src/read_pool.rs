@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Backend, Offset, Record, system::MOVES_OPEN_FILES};
+use proglog::{Offset, Record, embed::system::MOVES_OPEN_FILES, storage::Backend};
 use proglog_engine::lock;
 
 use super::{

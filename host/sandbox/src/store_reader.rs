@@ -12,8 +12,9 @@ use std::{
 };
 
 use proglog::{
-    Access, Backend, BackendFile, FsBackend, FsFile, Offset, Record,
+    Offset, Record,
     format::{ENTRY_BYTES, STORE_SUFFIX, base_in_name, decode_entry},
+    storage::{Access, Backend, BackendFile, FsBackend, FsFile},
 };
 use proglog_engine::{lock, visit::visit_pieces};
 
@@ -89,7 +90,7 @@ fn open_at(files: &FsBackend, base: Offset, offset: Offset) -> Option<(FsFile, u
     let has = |suffix| !open(suffix).is_err_and(|it| it.kind() == std::io::ErrorKind::NotFound);
     // On Windows, that file becomes `store.next` first.
     let is_rewritten =
-        has("store.rewritten") || !proglog::system::MOVES_OPEN_FILES && has("store.next");
+        has("store.rewritten") || !proglog::embed::system::MOVES_OPEN_FILES && has("store.next");
     let store = open("store").ok()?;
     let is_pair = !is_rewritten && !index.is_removed().ok()? && files.is_in_place().ok()?;
     is_pair.then_some((store, position))

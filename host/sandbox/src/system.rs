@@ -6,8 +6,8 @@
 use std::io;
 
 use proglog::{
-    Backend, FsBackend,
-    system::{MOVES_OPEN_FILES, uninterrupted},
+    embed::system::{MOVES_OPEN_FILES, uninterrupted},
+    storage::{Backend, FsBackend},
 };
 use wasi_common::{file::Filestat, sync::Dir};
 
@@ -31,7 +31,8 @@ pub(super) fn rename(directory: &Dir, host: &FsBackend, from: &str, to: &str) ->
 /// Returns whether a name means a file in the directory, and no drive, device or alternate data stream.
 pub(super) fn is_file_name(name: &str) -> bool {
     !cfg!(windows)
-        || !name.contains(':') && proglog::system::entry_path(".".as_ref(), name).is_relative()
+        || !name.contains(':')
+            && proglog::embed::system::entry_path(".".as_ref(), name).is_relative()
 }
 
 /// Returns a file's metadata without its timestamps, or `None` on any error. On Linux 6.13 and later, querying

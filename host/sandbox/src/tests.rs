@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, fs, ops::Range, path::Path, sync::Arc, time::Instant};
 
-use proglog::{Clock, Compaction, Durability, GapCause, Header, Log, NewRecord, Record, Retention};
+use proglog::{
+    Clock, Durability, GapCause, Header, Log, NewRecord, Record, Retention, maintain::Compaction,
+};
 use proglog_engine::lock;
 use tempfile::TempDir;
 
@@ -211,7 +213,7 @@ fn a_compacted_log_reads_as_in_the_native_engine() {
     log.skip_to(Offset(200)).unwrap();
     log.append("last").unwrap();
     assert!(
-        log.compact(&proglog::Compaction::new())
+        log.compact(&proglog::maintain::Compaction::new())
             .unwrap()
             .records_removed
             > 60

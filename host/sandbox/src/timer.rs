@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use proglog::{embed::Postponed, system::OwningProcess};
+use proglog::embed::{Postponed, system::OwningProcess};
 use proglog_engine::lock;
 
 /// Runs a task once a fixed interval has passed since the timer was armed. Its thread starts on first use. Dropping the

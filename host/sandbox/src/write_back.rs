@@ -13,7 +13,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{BackendFile, FsFile, system::PerProcess};
+use proglog::{
+    embed::system::PerProcess,
+    storage::{BackendFile, FsFile},
+};
 
 use super::lazy::TryLazy;
 

@@ -4,7 +4,9 @@
 
 use std::{cell::Cell, fs, iter, path::Path, sync::Mutex, time::Duration};
 
-use proglog::{Durability, GapCause, Log, MemoryBackend, NewRecord, Next, Offset, Options};
+use proglog::{
+    Durability, GapCause, Log, NewRecord, Next, Offset, Options, storage::MemoryBackend,
+};
 use proglog_engine::{lock, native::NativeLog};
 use proglog_sandbox::{Engine, ErrorKind, Mode, Result, WasmLog};
 use rustix::{
@@ -261,7 +263,7 @@ fn a_second_opening_syncs_the_parent_if_the_first_could_not() -> Outcome {
     let (_alone, parent) = (lock(&ALONE), tempdir()?);
     // An empty parent would have its own name synced first.
     fs::write(parent.path().join("other"), "")?;
-    let open = || proglog::FsBackend::open(parent.path().join("log"));
+    let open = || proglog::storage::FsBackend::open(parent.path().join("log"));
     for _ in 0..2 {
         assert!(with_failing_sync(0, open).unwrap().is_err());
     }

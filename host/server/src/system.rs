@@ -1,4 +1,4 @@
-//! Platform-specific code, beyond what [`proglog::system`] has for the log.
+//! Platform-specific code, beyond what [`proglog::embed::system`] has for the log.
 #![cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 
 #[cfg_attr(target_os = "linux", path = "system/alarm_linux.rs")]
@@ -40,7 +40,7 @@ pub(crate) fn file_system_sync(path: &Path) -> Option<SyncAll> {
             return Some(Box::new(move || {
                 rustix::fs::syncfs(&directory)?;
                 // Sync again: ext4 without journaling may flush the disk's cache before its last writes.
-                proglog::system::sync_all(&directory)
+                proglog::embed::system::sync_all(&directory)
             }));
         }
     }

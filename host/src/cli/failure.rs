@@ -260,7 +260,7 @@ mod tests {
             .map(|options| options.validate().unwrap_err())
             .collect();
         let log = proglog::Log::open_on(
-            proglog::MemoryBackend::new(),
+            proglog::storage::MemoryBackend::new(),
             Options::new().record_bytes_max(9),
         );
         errors.push(log.unwrap().append("too large for it").unwrap_err());

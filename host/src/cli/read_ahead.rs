@@ -1,6 +1,9 @@
 //! Looks up records and gaps at increasing offsets. Reads ahead, because each read of a remote log costs a request.
 
-use proglog::{Frame, Frames, Gap, Offset, Record};
+use proglog::{
+    Gap, Offset, Record,
+    format::{Frame, Frames},
+};
 use proglog_engine::{gap_error, scan::READ_BYTES};
 use proglog_host::{Engine, Result};
 

@@ -56,7 +56,7 @@ pub(crate) fn without_device(argument: OsString) -> OsString {
         Some((streams, name))
             if cfg!(windows) && streams.ends_with("streams") && streams.is_dir() =>
         {
-            proglog::system::entry_path(streams, name).into()
+            proglog::embed::system::entry_path(streams, name).into()
         }
         _ => argument,
     }

@@ -17,7 +17,10 @@ use std::{
     process::ExitCode,
 };
 
-use proglog::{Compacted, Compaction, Offset, Options, ProducerLast};
+use proglog::{
+    Offset, Options, ProducerLast,
+    maintain::{Compacted, Compaction},
+};
 use proglog_engine::remote::{Listing, StreamList, StreamPage, StreamSettings};
 use proglog_follow::Destination;
 use proglog_host::{

@@ -2,7 +2,7 @@
 
 use std::process::Output;
 
-use proglog::{Compaction, Durability, Log, NewRecord, Offset, Options};
+use proglog::{Durability, Log, NewRecord, Offset, Options, maintain::Compaction};
 
 use crate::program::{NewLog, files, flip_a_bit, on_both_engines, run, stderr};
 

@@ -175,8 +175,11 @@ fn no_answer_of_another_server_is_a_success_or_a_panic() {
 
 #[test]
 fn records_are_read_from_a_server_that_sends_no_next_offset() {
-    let log =
-        proglog::Log::open_on(proglog::MemoryBackend::new(), proglog::Options::new()).unwrap();
+    let log = proglog::Log::open_on(
+        proglog::storage::MemoryBackend::new(),
+        proglog::Options::new(),
+    )
+    .unwrap();
     let record = log.read(log.append("paid").unwrap()).unwrap();
     let frame = record.frame().to_vec();
     let url = mock_log(move |it| {

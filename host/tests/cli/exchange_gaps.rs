@@ -3,8 +3,8 @@
 use std::{fs, path::Path};
 
 use proglog::{
-    AppendOptions, Clock, Compaction, Durability, GapCause, Header, Log, NewRecord, Offset,
-    Options, Record,
+    AppendOptions, Clock, Durability, GapCause, Header, Log, NewRecord, Offset, Options, Record,
+    maintain::Compaction,
 };
 use serde_json::json;
 

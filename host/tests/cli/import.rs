@@ -3,7 +3,7 @@
 
 use std::{fs, path::Path};
 
-use proglog::{Clock, Compaction, GapCause, Header, Log, NewRecord, Offset, Options};
+use proglog::{Clock, GapCause, Header, Log, NewRecord, Offset, Options, maintain::Compaction};
 use serde_json::{Value, json};
 
 use crate::program::{NewLog, files, json_lines, on_both_engines, proglog, run, stderr};

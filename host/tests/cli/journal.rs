@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-use proglog::{Limitation, Log, NewRecord, Options, format::FORMAT_FILE};
+use proglog::{Log, NewRecord, Options, format::FORMAT_FILE, storage::Limitation};
 use proglog_harness::{Running, eventually};
 use proglog_host::{EngineKind, ErrorKind, Home, Mirror, Mode, metadata};
 use rustix::process::{Pid, Signal, WaitOptions, waitpid};

@@ -93,7 +93,7 @@ fn the_library_ends_a_snapshot_as_the_commands_do() {
     type Change = fn(&Log) -> proglog::Result<()>;
     let changes: [(Change, bool); 7] = [
         (
-            |log| log.compact(&proglog::Compaction::new()).map(drop),
+            |log| log.compact(&proglog::maintain::Compaction::new()).map(drop),
             true,
         ),
         (|_| Ok(()), true),

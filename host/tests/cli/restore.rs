@@ -778,7 +778,11 @@ fn a_repeated_restore_keeps_stray_logs_but_no_partial_streams() {
     site.stop();
     let logs = ["stray", "partial", "partial/inner"].map(|it| site.dir.join("streams").join(it));
     logs.iter().for_each(|it| append_directly(it, &["1"]));
-    fs::write(site.dir.join(proglog::CopyOwner::MARK), "restore\nstray").unwrap();
+    fs::write(
+        site.dir.join(proglog::embed::CopyOwner::MARK),
+        "restore\nstray",
+    )
+    .unwrap();
     succeed(&site, "restore", &[&snapshot, &"--dir", &site.dir]);
     assert_eq!(
         logs.map(|it| it.join("0.store").exists()),

@@ -5,7 +5,7 @@ use std::{
     net::{Shutdown, TcpStream},
 };
 
-use proglog::{Log, MemoryBackend, Options};
+use proglog::{Log, Options, storage::MemoryBackend};
 use proglog_harness::wait_until;
 use proglog_host::{Token, Tokens};
 use rustix::process::Signal;

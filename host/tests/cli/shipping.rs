@@ -1,6 +1,10 @@
 //! An outbox in Rust ships to a server.
 
-use proglog::{Fault, FaultBackend, Log, MemoryBackend, Offset, Options};
+use proglog::{
+    Log, Offset, Options,
+    storage::MemoryBackend,
+    testing::{Fault, FaultBackend},
+};
 use proglog_harness::Server;
 use proglog_host::{Engine, ErrorKind, Mode, RemoteAccess, RemoteLog};
 use tempfile::{TempDir, tempdir};

@@ -7,7 +7,8 @@ use std::{
 
 use axum::{body::to_bytes, http::StatusCode};
 use proglog::{
-    Compaction, Gap, GapCause, Header, Log, MemoryBackend, NewRecord, Offset, Options, Record,
+    Gap, GapCause, Header, Log, NewRecord, Offset, Options, Record, maintain::Compaction,
+    storage::MemoryBackend,
 };
 use proglog_host::http::HttpOptions;
 use serde_json::{Value, json};

@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, fs, future::poll_fn, path::PathBuf, pin::Pin, time::Duration};
 
 use axum::body::HttpBody;
-use proglog::{AppendOptions, Clock, Frames, Log, NewRecord, Offset, Options, Sequencer};
+use proglog::{
+    AppendOptions, Clock, Log, NewRecord, Offset, Options, embed::Sequencer, format::Frames,
+};
 use proglog_host::{
     EngineKind, Mode, StreamLimits,
     metadata::{self, Removal, remove_records},

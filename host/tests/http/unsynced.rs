@@ -12,7 +12,7 @@ use axum::{
     body::Body,
     http::{Request, StatusCode},
 };
-use proglog::{Frames, Log, MemoryBackend, Offset, Options};
+use proglog::{Log, Offset, Options, format::Frames, storage::MemoryBackend};
 use tower::ServiceExt;
 
 use crate::{

@@ -7,7 +7,7 @@ mod program;
 
 use std::{fs, path::Path, process::Output, thread};
 
-use proglog::Limitation;
+use proglog::storage::Limitation;
 use proglog_harness::Server;
 use rustix::{
     fs::{FlockOperation, fcntl_lock},

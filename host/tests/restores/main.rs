@@ -113,7 +113,7 @@ impl Round {
                 None => {
                     // The swap has begun, which only renames and removes.
                     assert!(
-                        data.join(proglog::CopyOwner::MARK).exists(),
+                        data.join(proglog::embed::CopyOwner::MARK).exists(),
                         "{what}: {error}"
                     );
                     let is_copying = ["copy ", "link "]

@@ -3,7 +3,7 @@
 use std::{fs, path::Path, time::Duration};
 
 use fastrand::Rng;
-use proglog::{Compaction, Log, NewRecord, Offset, Options, Retention};
+use proglog::{Log, NewRecord, Offset, Options, Retention, maintain::Compaction};
 use proglog_host::{
     EngineKind, Home, Mode,
     metadata::{self, DirectStreams},

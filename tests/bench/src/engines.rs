@@ -3,7 +3,10 @@
 use std::ops::Range;
 
 use anyhow::{Result, anyhow};
-use proglog::{FileAccess, FsBackend, Log, NewRecord, Offset};
+use proglog::{
+    Log, NewRecord, Offset,
+    storage::{FileAccess, FsBackend},
+};
 use proglog_engine::{Engine, native::NativeLog};
 
 use crate::{

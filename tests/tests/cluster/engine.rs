@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use proglog::{
-    AppendOptions, Clock, Durability, GapCause, Log, MemoryBackend, NewRecord, Next, Offset,
-    Options, Retention,
+    AppendOptions, Clock, Durability, GapCause, Log, NewRecord, Next, Offset, Options, Retention,
+    storage::MemoryBackend,
 };
 use proglog_harness::wait_until;
 use proglog_host::{Engine, ErrorKind, Mode};

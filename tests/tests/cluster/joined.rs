@@ -15,7 +15,7 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use proglog::{AppendOptions, Clock, NewRecord, Offset, Options, Sequencer};
+use proglog::{AppendOptions, Clock, NewRecord, Offset, Options, embed::Sequencer};
 use proglog_harness::{Server, wait_until};
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -7,7 +7,8 @@ use std::{fs, io::Read, path::Path, process::Command, thread, time::Duration};
 
 use fastrand::Rng;
 use proglog::{
-    Compaction, CopyOwner, Durability, Header, Log, MemoryBackend, NewRecord, Next, Offset, Options,
+    Durability, Header, Log, NewRecord, Next, Offset, Options, embed::CopyOwner,
+    maintain::Compaction, storage::MemoryBackend,
 };
 use proglog_harness::{Running, wait_until};
 use proglog_host::{EngineKind, Home, Mode};

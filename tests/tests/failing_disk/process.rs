@@ -14,7 +14,8 @@ use std::{
 
 use fastrand::Rng;
 use proglog::{
-    AppendOptions, Clock, Compaction, Durability, FsBackend, Log, NewRecord, Offset, Options,
+    AppendOptions, Clock, Durability, Log, NewRecord, Offset, Options, maintain::Compaction,
+    storage::FsBackend,
 };
 use proglog_host::{Engine, EngineKind, ErrorKind, Mode, open};
 use proglog_tests::seeds;

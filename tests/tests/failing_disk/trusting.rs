@@ -2,7 +2,7 @@
 
 use std::{io, ops::Range};
 
-use proglog::{Access, Backend, BackendFile, FsBackend, FsFile};
+use proglog::storage::{Access, Backend, BackendFile, FsBackend, FsFile};
 
 #[derive(Debug)]
 pub(crate) struct Trusting<T>(pub(crate) T);

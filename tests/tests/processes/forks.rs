@@ -15,8 +15,8 @@ use std::{
 use futures_lite::future::block_on;
 use libtest_mimic::Trial;
 use proglog::{
-    AppendOptions, Clock, Compaction, Durability, Frames, FsBackend, GapCause, Log, NewRecord,
-    Offset, Options, Retention, Segment,
+    AppendOptions, Clock, Durability, GapCause, Log, NewRecord, Offset, Options, Retention,
+    Segment, format::Frames, maintain::Compaction, storage::FsBackend,
 };
 use proglog_host::{Engine, ErrorKind, Limits, Mode};
 use proglog_sandbox::sandboxed;
@@ -216,7 +216,7 @@ fn a_daemon_opens_the_log_before_it_drops_the_old_one(site: &Site<'_>) {
     let log = site.open(Options::new());
     append(&*log, RECORDS - 1);
     inherited.close().unwrap();
-    assert!(proglog::DirectoryLock::acquire(site.directory).is_err());
+    assert!(proglog::storage::DirectoryLock::acquire(site.directory).is_err());
     log.close().unwrap();
 }
 

@@ -14,8 +14,8 @@ use std::{
 
 use libtest_mimic::Trial;
 use proglog::{
-    Access, Backend, BackendFile, Clock, Error, FileAccess, FsBackend, Log, MemoryBackend, Offset,
-    Options, Tail, Views,
+    Clock, Error, Log, Offset, Options,
+    storage::{Access, Backend, BackendFile, FileAccess, FsBackend, MemoryBackend, Tail, Views},
 };
 use tempfile::TempDir;
 

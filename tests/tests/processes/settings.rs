@@ -8,7 +8,7 @@ use std::{
 };
 
 use libtest_mimic::Trial;
-use proglog::{Compaction, Durability, Log, NewRecord, Offset, Options};
+use proglog::{Durability, Log, NewRecord, Offset, Options, maintain::Compaction};
 use proglog_host::{Engine, Mode};
 use proglog_tests::subject::{Kind, MAPPED, SUBJECTS};
 use rustix::process::{Resource, Rlimit, setrlimit};
@@ -109,7 +109,7 @@ fn with_all_file_calls(directory: &Path, open: Open<'_>) {
     assert_eq!(copied, Offset(0)..Offset(10));
     log.remove().unwrap();
     // This fails unless the log's directory is gone.
-    proglog::system::uninterrupted(|| fs::remove_dir(directory.join("new"))).unwrap();
+    proglog::embed::system::uninterrupted(|| fs::remove_dir(directory.join("new"))).unwrap();
 }
 
 /// Returns a command under which every second file call of each kind fails with `EINTR`.

@@ -21,7 +21,10 @@ use std::{
 
 use fastrand::Rng;
 use libtest_mimic::Trial;
-use proglog::{FileAccess, FsBackend, Log, Options};
+use proglog::{
+    Log, Options,
+    storage::{FileAccess, FsBackend},
+};
 use proglog_host::{Engine, EngineKind, Mode, Result, open};
 use proglog_tests::seeds;
 use tempfile::TempDir;

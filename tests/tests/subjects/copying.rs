@@ -1,6 +1,6 @@
 //! `append_frames` makes an exact copy, and refuses frames that do not continue the log.
 
-use proglog::{Frames, Log, MemoryBackend, NewRecord, Offset, Options};
+use proglog::{Log, NewRecord, Offset, Options, format::Frames, storage::MemoryBackend};
 use proglog_host::{Engine, ErrorKind, Mode};
 use proglog_tests::{cases, subject::Subject, trials::Case};
 

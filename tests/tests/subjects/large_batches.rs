@@ -1,6 +1,8 @@
 //! All engines store identical frames for a large batch, although the wasm engine has a separate code path for it.
 
-use proglog::{AppendOptions, Clock, Header, Log, MemoryBackend, NewRecord, Offset, Options};
+use proglog::{
+    AppendOptions, Clock, Header, Log, NewRecord, Offset, Options, storage::MemoryBackend,
+};
 use proglog_host::{Engine, Mode};
 use proglog_tests::{cases, subject::Subject, trials::Case};
 

@@ -1,6 +1,6 @@
 //! After an unclean stop, the log removes the incomplete batches at the end of the last store, and nothing else.
 
-use proglog::{Clock, IndexState, NewRecord, Offset, Options};
+use proglog::{Clock, NewRecord, Offset, Options, report::IndexState};
 use proglog_host::{ErrorKind, Mode};
 use proglog_tests::{
     cases,

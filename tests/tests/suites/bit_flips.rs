@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use proglog::{
-    Clock, Error, Gap, GapCause, Header, Log, MemoryBackend, NewRecord, Offset, Options, Record,
+    Clock, Error, Gap, GapCause, Header, Log, NewRecord, Offset, Options, Record,
+    storage::MemoryBackend,
 };
 use proglog_tests::{
     schema::{Fields, frames, index_of},

@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use proglog::{
-    Access, Backend, Clock, Error, FsBackend, Index, Log, NewRecord, Offset, Options, Record,
-    Segment, Store,
+    Clock, Error, Index, Log, NewRecord, Offset, Options, Record, Segment, Store,
+    storage::{Access, Backend, FsBackend},
 };
 use proglog_tests::schema::frames;
 use tempfile::TempDir;
@@ -46,20 +46,20 @@ mod store {
         );
     }
 
-    fn append(store: &mut Store<proglog::FsFile>) {
+    fn append(store: &mut Store<proglog::storage::FsFile>) {
         for i in 1..4 {
             let (n, position) = store.append(WRITE).unwrap();
             assert_eq!(position + n, WIDTH * i);
         }
     }
 
-    fn read(store: &Store<proglog::FsFile>) {
+    fn read(store: &Store<proglog::storage::FsFile>) {
         for i in 0..3 {
             assert_eq!(store.read(WIDTH * i).unwrap(), WRITE);
         }
     }
 
-    fn read_at(store: &Store<proglog::FsFile>) {
+    fn read_at(store: &Store<proglog::storage::FsFile>) {
         let mut position = 0;
         for _ in 1..4 {
             let mut length = [0; 8];
@@ -74,7 +74,7 @@ mod store {
         }
     }
 
-    fn open(backend: &FsBackend) -> Store<proglog::FsFile> {
+    fn open(backend: &FsBackend) -> Store<proglog::storage::FsFile> {
         Store::new(
             backend.open("store_test", Access::Create).unwrap(),
             "store_test",
@@ -131,7 +131,7 @@ mod index {
         ));
     }
 
-    fn open(backend: &FsBackend) -> Index<proglog::FsFile> {
+    fn open(backend: &FsBackend) -> Index<proglog::storage::FsFile> {
         Index::new(
             backend.open("index_test", Access::Create).unwrap(),
             "index_test",

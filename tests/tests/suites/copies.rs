@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fs, path::Path};
 
 use fastrand::Rng;
-use proglog::{Clock, Log, Offset, Options, Repair, Report};
+use proglog::{Clock, Log, Offset, Options, maintain::Repair, report::Report};
 use proglog_tests::{
     damage::{bases, damaged, files_in, memory_directory, written},
     seeds,

@@ -15,7 +15,8 @@ use std::{
 
 use fastrand::Rng;
 use proglog::{
-    Clock, Durability, Error, FileAccess, FsBackend, Log, NewRecord, Next, Offset, Options, Record,
+    Clock, Durability, Error, Log, NewRecord, Next, Offset, Options, Record,
+    storage::{FileAccess, FsBackend},
 };
 use proglog_host::{EngineKind, ErrorKind, Mode, open};
 use proglog_tests::{program, seeds};

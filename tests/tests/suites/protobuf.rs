@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use fastrand::Rng;
-use proglog::{Clock, Header, Log, MemoryBackend, NewRecord, Offset, Options, Record};
+use proglog::{Clock, Header, Log, NewRecord, Offset, Options, Record, storage::MemoryBackend};
 use proglog_tests::{
     schema::{CHECKSUM_TAG, Fields, book_schema, checked_frame, framed, index_of, record_schema},
     subject::{Files, memory_of},

@@ -16,8 +16,8 @@ use std::{
 
 use fastrand::Rng;
 use proglog::{
-    Backend, Clock, Durability, Error, FileAccess, FsBackend, Log, MemoryBackend, Offset, Options,
-    Record, Verify,
+    Clock, Durability, Error, Log, Offset, Options, Record, Verify,
+    storage::{Backend, FileAccess, FsBackend, MemoryBackend},
 };
 use proglog_tests::seeds;
 use tempfile::TempDir;

@@ -7,7 +7,10 @@ use std::{
 };
 
 use fastrand::Rng;
-use proglog::{Clock, Error, GapCause, Log, Offset, Options, Repair, SetAsideReason};
+use proglog::{
+    Clock, Error, GapCause, Log, Offset, Options,
+    maintain::{Repair, SetAsideReason},
+};
 use proglog_tests::{
     damage::{Damaged, Frame, Original, bases, damaged, files_in, memory_directory, written},
     seeds,

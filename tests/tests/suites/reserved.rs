@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Clock, Durability, Error, FsBackend, Log, NewRecord, Offset, Options};
+use proglog::{Clock, Durability, Error, Log, NewRecord, Offset, Options, storage::FsBackend};
 use proglog_host::{Engine, Mode, WasmLog};
 use tempfile::TempDir;
 

@@ -3,7 +3,7 @@
 use std::ops::{Bound, RangeBounds};
 
 use proglog::{
-    Clock, Error, Header, Log, MemoryBackend, NewRecord, Offset, Options, Record, Result,
+    Clock, Error, Header, Log, NewRecord, Offset, Options, Record, Result, storage::MemoryBackend,
 };
 use proglog_tests::subject::{Files, files_of, memory_of};
 

@@ -7,7 +7,9 @@ use std::{
 };
 
 use proglog::{
-    Clock, Durability, Error, Fault, FaultBackend, FsBackend, Log, MemoryBackend, Offset, Options,
+    Clock, Durability, Error, Log, Offset, Options,
+    storage::{FsBackend, MemoryBackend},
+    testing::{Fault, FaultBackend},
 };
 use proglog_tests::damage::memory_directory;
 use tempfile::TempDir;

@@ -6,7 +6,8 @@ use std::fs;
 
 use fastrand::Rng;
 use proglog::{
-    Backend, Clock, Error, FileAccess, FsBackend, Log, MemoryBackend, NewRecord, Offset, Options,
+    Clock, Error, Log, NewRecord, Offset, Options,
+    storage::{Backend, FileAccess, FsBackend, MemoryBackend},
 };
 use proglog_tests::{seeds, subject::files_of};
 use tempfile::TempDir;

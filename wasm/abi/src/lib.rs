@@ -10,7 +10,7 @@ mod error_fields;
 
 use std::{io, num::NonZero};
 
-use proglog::{Durability, Error, Gap, GapCause, Location, Offset, Options};
+use proglog::{Durability, Error, Gap, GapCause, Offset, Options, report::Location};
 
 pub use self::{
     entry::{Entry, decode_entries, entries, entry_bytes, put_entry, times},

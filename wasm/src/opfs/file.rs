@@ -6,7 +6,7 @@ use std::{
     rc::Rc,
 };
 
-use proglog::BackendFile;
+use proglog::storage::BackendFile;
 
 use super::{
     Extent, Handle,

@@ -1,6 +1,6 @@
 //! Tests the results of the session's functions, and what they refuse.
 
-use proglog::Frames;
+use proglog::format::Frames;
 
 use super::*;
 use crate::{Directories, Memory};
@@ -482,13 +482,16 @@ fn a_log_is_found_again_under_its_name() {
 fn reports_are_json() {
     let (mut session, log) = memory();
     assert_eq!(session.append(log, Input::Bytes(b"x"), 0, 0, -1), Ok(0));
-    let segments =
-        serde_json::from_slice::<Vec<proglog::SegmentSummary>>(session.segments(log).unwrap())
-            .unwrap();
+    let segments = serde_json::from_slice::<Vec<proglog::report::SegmentSummary>>(
+        session.segments(log).unwrap(),
+    )
+    .unwrap();
     assert_eq!((segments.len(), segments[0].next), (1, Offset(1)));
-    let report = serde_json::from_slice::<proglog::Report>(session.verify(log).unwrap()).unwrap();
+    let report =
+        serde_json::from_slice::<proglog::report::Report>(session.verify(log).unwrap()).unwrap();
     assert_eq!((report.is_sound(), report.records()), (true, 1));
-    serde_json::from_slice::<proglog::Report>(session.recovery_report(log).unwrap()).unwrap();
+    serde_json::from_slice::<proglog::report::Report>(session.recovery_report(log).unwrap())
+        .unwrap();
 }
 
 /// Opens a log of small segments. It has five records with the key `k`, one second apart from 1000 ms on, then a
@@ -513,7 +516,7 @@ fn a_log_is_compacted_at_the_time_that_is_told() {
     let log = keyed(&mut session);
     let mut removed = |memory, kept_ms, now_ms| {
         let json = session.compact(log, memory, kept_ms, now_ms).unwrap();
-        let compacted = serde_json::from_slice::<proglog::Compacted>(json).unwrap();
+        let compacted = serde_json::from_slice::<proglog::maintain::Compacted>(json).unwrap();
         compacted.records_removed
     };
     assert_eq!(removed(0, 100, 6099), 5);
@@ -545,9 +548,9 @@ fn what_is_too_much_or_too_old_at_the_time_that_is_told_goes() {
     assert_eq!(lowest(&mut session, i64::MAX, 500, 1501), 1);
     let segments = |session: &mut Session<Memory>| {
         let json = session.segments(log).unwrap();
-        serde_json::from_slice::<Vec<proglog::SegmentSummary>>(json).unwrap()
+        serde_json::from_slice::<Vec<proglog::report::SegmentSummary>>(json).unwrap()
     };
-    let bytes = |segments: &[proglog::SegmentSummary]| -> i64 {
+    let bytes = |segments: &[proglog::report::SegmentSummary]| -> i64 {
         let bytes = segments.iter().map(|segment| segment.store_bytes);
         bytes.sum::<u64>().cast_signed()
     };

@@ -2,7 +2,10 @@
 
 use std::io;
 
-use proglog::{Access, Backend, BackendFile, MemoryBackend, MemoryFile, Result};
+use proglog::{
+    Result,
+    storage::{Access, Backend, BackendFile, MemoryBackend, MemoryFile},
+};
 
 use crate::{
     Memory, Storage,

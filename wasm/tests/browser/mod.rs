@@ -3,7 +3,11 @@
 
 use std::{cell::Cell, io, rc::Rc};
 
-use proglog::{Access, Backend, BackendFile, Error, FaultBackend, FaultFile, Log, Options, Result};
+use proglog::{
+    Error, Log, Options, Result,
+    storage::{Access, Backend, BackendFile},
+    testing::{FaultBackend, FaultFile},
+};
 use proglog_wasm::opfs::{COPIES, Handle, Opfs, data_number};
 
 /// An open file that does short reads and writes.

@@ -1,6 +1,10 @@
 //! Tests a directory that stays in use after one of the browser's calls has failed.
 
-use proglog::{Access, Backend, BackendFile, Durability, Fault, FaultBackend, Offset};
+use proglog::{
+    Durability, Offset,
+    storage::{Access, Backend, BackendFile},
+    testing::{Fault, FaultBackend},
+};
 use proglog_wasm::opfs::OpfsFile;
 
 use crate::{

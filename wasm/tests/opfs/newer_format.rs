@@ -2,7 +2,11 @@
 
 use std::io;
 
-use proglog::{Access, Backend, BackendFile, FaultBackend, format::FORMAT_FILE};
+use proglog::{
+    format::FORMAT_FILE,
+    storage::{Access, Backend, BackendFile},
+    testing::FaultBackend,
+};
 
 use crate::{browser::Browser, options};
 

@@ -1,7 +1,7 @@
 //! Group commit, rolling a segment, and close.
 
 use super::*;
-use crate::Fault;
+use crate::storage::fault::Fault;
 
 #[test]
 fn group_commit_acknowledges_only_durable_records() {

@@ -82,7 +82,7 @@ fn a_compaction_rewrites_no_segment_that_is_still_being_rolled() {
         let writer = spawn(&log, |log| {
             log.append_with("next", Durability::Written).unwrap()
         });
-        log.compact(&crate::Compaction::new()).unwrap();
+        log.compact(&crate::log::Compaction::new()).unwrap();
         writer.join().unwrap();
         log.clone().close().unwrap();
         assert!(values(log.scan(..)).ends_with(&["new".into(), "next".into()]));

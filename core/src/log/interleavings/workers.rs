@@ -88,7 +88,7 @@ fn maintenance_awaited_appends_and_close_do_not_deadlock() {
         |log| log.truncate_before(Offset(1)),
         |log| log.truncate_after(Offset(1)),
         |log| log.redact(Offset(2)).map(drop),
-        |log| log.compact(&crate::Compaction::new()).map(drop),
+        |log| log.compact(&crate::log::Compaction::new()).map(drop),
         |log| log.verify().map(drop),
         |log| log.reserve(4096),
     ];
@@ -125,7 +125,7 @@ fn a_closed_log_keeps_its_limit_and_leaves_the_next_writer_alone() {
         |log| log.sync(),
         |log| log.reserve(4096),
         |log| log.verify().map(drop),
-        |log| log.compact(&crate::Compaction::new()).map(drop),
+        |log| log.compact(&crate::log::Compaction::new()).map(drop),
     ];
     explore(|| {
         let directory = directory();

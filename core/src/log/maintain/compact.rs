@@ -10,11 +10,15 @@ use serde::{Deserialize, Serialize};
 #[cfg(doc)]
 use crate::NewRecord;
 use crate::{
-    Backend, Error, GapCause, Log, Offset, Options, Record, Result, Sequencer,
+    Error, GapCause, Log, Offset, Options, Record, Result,
     error::BoxedError,
-    log::shared::{segments::SegmentEntry, subscribers::Truncation},
+    log::{
+        Sequencer,
+        shared::{segments::SegmentEntry, subscribers::Truncation},
+    },
     memory::{self, OutOfMemory},
     steps::{Step, finish, pause},
+    storage::Backend,
 };
 
 /// Settings for [`Log::compact`].
@@ -228,7 +232,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Compaction, Error, Log, MemoryBackend, NewRecord, Offset, Options};
+    /// # use proglog::{Error, Log, NewRecord, Offset, Options, maintain::Compaction, storage::MemoryBackend};
     /// let options = Options::new().segment_bytes_max(100);
     /// let log = Log::open_on(MemoryBackend::new(), options)?;
     /// for price in ["9", "10", "11"] {

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use crate::{
-    Access, Backend, BackendFile, Error, Gap, GapCause, Log, Offset, Result,
+    Error, Gap, GapCause, Log, Offset, Result,
     error::BoxedError,
     file_names::store_name,
     log::shared::{directory::REMOVE_RECORDS, segments::SegmentEntry, subscribers::Truncation},
     segment::may_be_set_aside,
     steps::finish,
+    storage::{Access, Backend, BackendFile},
 };
 
 /// # Redacting
@@ -39,7 +40,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Error, GapCause, Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Error, GapCause, Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append_batch(["order", "the customer's address", "payment"])?;
     /// log.redact(Offset(1))?;
@@ -160,7 +161,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Error, Gap, GapCause, Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Error, Gap, GapCause, Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append_batch(["a", "b", "c", "d"])?;
     /// let gaps = Vec::from_iter(Gap::of(Offset(1)..=Offset(2), GapCause::Compacted));
@@ -235,7 +236,7 @@ mod tests {
     use std::{thread, time::Instant};
 
     use super::*;
-    use crate::{MemoryBackend, Options};
+    use crate::{Options, storage::MemoryBackend};
 
     #[test]
     fn a_cut_during_the_wait_for_another_rewrite_spares_the_new_record() -> Result<()> {

@@ -6,20 +6,21 @@ use std::{collections::BTreeMap, io, ops::Range};
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+use crate::storage::{FileAccess, FsBackend};
 use crate::{
-    Access, Backend, Damage, Damaged, Error, Gap, GapCause, IndexState, Log, Offset, Options,
-    Report, Result, SegmentReport,
+    Damaged, Error, Gap, GapCause, Log, Offset, Options, Result,
     error::BoxedError,
     file_names::damaged_name,
     log::shared::recover::{OpenedLog, open_to_inspect, open_to_write},
     memory,
+    report::{Damage, IndexState, Report, SegmentReport},
     segment::{
         GAP_ENTRIES_MAX, Place, Rewritten, Segment, create_gap_segment, keep_ranges, sync_directory,
     },
     steps::finish,
+    storage::{Access, Backend},
 };
-#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-use crate::{FileAccess, FsBackend};
 
 /// The changes that a repair made, or would make.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,7 +72,7 @@ pub struct SetAside {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum SetAsideReason {
-    /// The bytes are a torn tail, which an unclean stop left at the end of the log: see [`TornTail`](crate::TornTail).
+    /// The bytes are a torn tail, which an unclean stop left at the end of the log: see [`TornTail`](crate::report::TornTail).
     TornTail,
     /// The bytes follow the last record of a sealed segment.
     Trailing,

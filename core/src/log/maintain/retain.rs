@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::{Backend, Log, Offset, Result, Retention, log::shared::retries::Retries};
 #[cfg(doc)]
 use crate::{Error, Options, Record};
+use crate::{Log, Offset, Result, Retention, log::shared::retries::Retries, storage::Backend};
 
 /// # Retention
 impl<B: Backend> Log<B> {
@@ -32,7 +32,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options, Retention};
+    /// # use proglog::{Log, Offset, Options, Retention, storage::MemoryBackend};
     /// let week = std::time::Duration::from_secs(7 * 24 * 60 * 60);
     /// let retention = Retention::new().bytes_max(10 << 30).age_max(week);
     /// let log = Log::open_on(MemoryBackend::new(), Options::new().retention(retention))?;
@@ -55,7 +55,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new().segment_bytes_max(100))?;
     /// use proglog::Retention;
     /// for n in 0..10 {
@@ -85,7 +85,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, NewRecord, Offset, Options, Retention};
+    /// # use proglog::{Log, NewRecord, Offset, Options, Retention, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// let hour = std::time::Duration::from_secs(3600);
     /// log.append(NewRecord::new("old").timestamp_ms(1_700_000_000_000).appended_ms(1_700_000_000_000))?;

@@ -18,8 +18,7 @@ use std::{
 
 use super::unfinished::{Unfinished, failed, parent_of};
 use crate::{
-    Access, Backend, Error, FileAccess, FsBackend, FsFile, GapCause, Gaps, Log, LogEnd, Offset,
-    Options, Result,
+    Error, GapCause, Log, Offset, Options, Result,
     error::BoxedError,
     file_names::{index_base, index_name, store_base, store_name},
     format::{ENTRY_BYTES, encode_entry},
@@ -30,10 +29,18 @@ use crate::{
         retries::{Retries, is_transient},
         segments::SegmentEntry,
     },
-    segment::{Place, Segment, SegmentFiles},
-    storage::{fs::server_directory::is_in_unfinished_copy, zeros},
-    system::{
-        MOVES_OPEN_FILES, current_path, exists, identity_of_target, is_dir, metadata, uninterrupted,
+    report::Gaps,
+    segment::{LogEnd, Place, Segment, SegmentFiles},
+    storage::{
+        Access, Backend, FileAccess, FsBackend, FsFile,
+        fs::{
+            server_directory::is_in_unfinished_copy,
+            system::{
+                MOVES_OPEN_FILES, current_path, exists, identity_of_target, is_dir, metadata,
+                uninterrupted,
+            },
+        },
+        zeros,
     },
 };
 

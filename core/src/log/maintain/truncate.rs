@@ -1,8 +1,8 @@
 //! The methods that remove records at either end of a log. `shared/truncator.rs` does the work.
 
-use crate::{Backend, Log, Offset, Result};
 #[cfg(doc)]
 use crate::{Error, Gap, Options};
+use crate::{Log, Offset, Result, storage::Backend};
 
 /// # Truncating
 impl<B: Backend> Log<B> {
@@ -20,7 +20,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new().segment_bytes_max(100))?;
     /// for n in 0..10 {
     ///     log.append(&format!("a record of some {n} bytes"))?;
@@ -50,7 +50,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append_batch(["a", "b", "c"])?;
     /// log.truncate_after(Offset(0))?;
@@ -72,7 +72,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
     /// log.append_batch(["a", "b"])?;
     /// log.reset()?;
@@ -87,7 +87,7 @@ impl<B: Backend> Log<B> {
 
 #[cfg(test)]
 mod tests {
-    use crate::{Durability, Gap, GapCause, Log, MemoryBackend, Offset, Options, Result};
+    use crate::{Durability, Gap, GapCause, Log, Offset, Options, Result, storage::MemoryBackend};
 
     #[test]
     fn a_truncation_into_a_gap_that_waits_for_its_sync_leaves_no_damage() -> Result<()> {

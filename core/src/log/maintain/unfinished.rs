@@ -7,12 +7,18 @@ use std::{
 };
 
 #[cfg(unix)]
-use crate::system::LogOwner;
+use crate::storage::fs::system::LogOwner;
 use crate::{
-    CopyOwner, Error, FsBackend, Result,
+    Error, Result,
     error::BoxedError,
-    storage::fs::server_directory::COPIED,
-    system::{self, uninterrupted},
+    storage::{
+        FsBackend,
+        fs::{
+            CopyOwner,
+            server_directory::COPIED,
+            system::{self, uninterrupted},
+        },
+    },
 };
 
 /// A directory that `mkfs` creates. A destination that has nothing else counts as empty.

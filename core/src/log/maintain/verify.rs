@@ -3,15 +3,17 @@
 use std::{ops::RangeInclusive, sync::Arc};
 
 use crate::{
-    Backend, Log, Offset, Report, Result, SegmentReport,
+    Log, Offset, Result,
     error::BoxedError,
     log::shared::{
         retries::Retries,
         segments::{SegmentEntry, SegmentList},
     },
     memory,
+    report::{Report, SegmentReport},
     segment::{Place, Segment},
     steps::{finish, pause},
+    storage::Backend,
 };
 
 /// # Verifying

@@ -27,7 +27,8 @@ use super::{
     writer::{Writer, WriterGuard, WriterState},
 };
 use crate::{
-    AppendOptions, Backend, Durability, Error, NewRecord, Offset, Result, error::BoxedError,
+    AppendOptions, Durability, Error, NewRecord, Offset, Result, error::BoxedError,
+    storage::Backend,
 };
 
 const RESERVE: &str = "reserve space in";

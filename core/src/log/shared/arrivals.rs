@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use super::age_clock::AHEAD_MAX_MS;
-use crate::{BackendFile, Error, Offset, Result, error::BoxedError, segment::SegmentFiles};
+use crate::{
+    Error, Offset, Result, error::BoxedError, segment::SegmentFiles, storage::BackendFile,
+};
 
 /// How many bytes are read at a time.
 const READ_BYTES: usize = 256 << 10;

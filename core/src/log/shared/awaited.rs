@@ -11,7 +11,7 @@ use super::{
     directory::Directory,
     scheduler::Scheduler,
 };
-use crate::{AppendOptions, Backend, Error, NewRecord};
+use crate::{AppendOptions, Error, NewRecord, storage::Backend};
 
 /// Hands awaited appends to the sealer thread.
 pub(crate) struct AwaitedAppends<B: Backend> {

@@ -15,7 +15,8 @@ use super::{
     worker::{Inbox, Worker, alarm::Alarm},
 };
 use crate::{
-    Backend, FsBackend, Offset,
+    Offset,
+    storage::{Backend, FsBackend},
     sync::{Instant, thread},
 };
 

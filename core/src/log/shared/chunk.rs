@@ -6,8 +6,11 @@ use bytes::Bytes;
 
 use super::segments::{RemovalWatch, Segments};
 use crate::{
-    Backend, Offset, Result, error::BoxedError, format::Layout, segment::SegmentFiles,
-    storage::prefetch,
+    Offset, Result,
+    error::BoxedError,
+    format::Layout,
+    segment::SegmentFiles,
+    storage::{Backend, prefetch},
 };
 
 /// Bytes of a segment's store that were read ahead.

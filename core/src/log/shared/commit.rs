@@ -22,9 +22,10 @@ use super::{
     writer::{SegmentAndEnd, Writer, WriterState},
 };
 use crate::{
-    Backend, Offset, Result,
+    Offset, Result,
     error::BoxedError,
     segment::SegmentFiles,
+    storage::Backend,
     sync::{
         Condvar, Mutex, MutexGuard,
         atomic::{

@@ -6,11 +6,11 @@ use std::{io, sync::Arc, time::Duration};
 
 use super::{status::Status, subscribers::Postponed};
 use crate::{
-    Backend, Error, Options, Result,
+    Error, Options, Result,
     error::BoxedError,
     file_names::{SNAPSHOT_FILES, is_snapshot},
     segment::{SegmentFiles, sync_directory},
-    storage::list_log,
+    storage::{Backend, list_log},
     sync::{
         Condvar, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},

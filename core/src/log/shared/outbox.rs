@@ -11,9 +11,13 @@ use self::state::OutboxState;
 pub(crate) use self::state::{OUTBOX_BYTES, OUTBOX_COPY, OUTBOX_FILE};
 use super::{directory::Directory, segments::Segments};
 use crate::{
-    Backend, Error, Offset, Result,
+    Error, Offset, Result,
     error::BoxedError,
-    sync::{Mutex, MutexGuard, lock, thread, thread::ThreadId},
+    storage::Backend,
+    sync::{
+        Mutex, MutexGuard, lock,
+        thread::{self, ThreadId},
+    },
 };
 
 /// Keeps track of which records were delivered.

@@ -334,7 +334,11 @@ impl TableBuilder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{AppendOptions, Backend, Log, MemoryBackend, NewRecord, Options, steps::finish};
+    use crate::{
+        AppendOptions, Log, NewRecord, Options,
+        steps::finish,
+        storage::{Backend, MemoryBackend},
+    };
 
     #[test]
     fn who_has_not_appended_for_longest_is_forgotten() {

@@ -15,9 +15,10 @@ use super::{
     writer::{Writer, WriterGuard},
 };
 use crate::{
-    Backend, Error, Offset, Result,
+    Error, Offset, Result,
     error::BoxedError,
     steps::{finish, pause},
+    storage::Backend,
     sync::{Mutex, lock},
 };
 

@@ -15,8 +15,8 @@ use super::{
     writer::Writer,
 };
 use crate::{
-    Backend, Error, Offset, Record, Result, SegmentSummary, error::BoxedError,
-    segment::SegmentFiles, sync::atomic::AtomicU64,
+    Error, Offset, Record, Result, error::BoxedError, report::SegmentSummary,
+    segment::SegmentFiles, storage::Backend, sync::atomic::AtomicU64,
 };
 #[cfg(not(target_family = "wasm"))]
 use crate::{sync::Instant, sync::Mutex};

@@ -7,18 +7,19 @@ use super::{
     segments::UNSEALED_MAX,
 };
 use crate::{
-    Backend, Error, Offset, Options, Report, Result,
+    Error, Offset, Options, Result,
     error::BoxedError,
     file_names::{
         cut_name, damaged_base, index_base, is_garbage, is_snapshot, replacement_target,
         rewritten_to, store_base,
     },
     memory,
+    report::Report,
     segment::{
         CompareAhead, Opened, Place, Segment, is_own_index, remove_files, settle_replacement,
         sync_directory,
     },
-    storage::list_log,
+    storage::{Backend, list_log},
 };
 
 /// The opened segments of a log.

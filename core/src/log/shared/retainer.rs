@@ -12,9 +12,10 @@ use super::{
     truncator::{RemovalGuard, Truncator},
 };
 use crate::{
-    Backend, Offset, Result, Retention,
+    Offset, Result, Retention,
     error::BoxedError,
     segment::SegmentFiles,
+    storage::Backend,
     sync::{Mutex, lock},
 };
 

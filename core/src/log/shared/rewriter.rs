@@ -11,10 +11,11 @@ use super::{
     truncator::Truncator,
 };
 use crate::{
-    Backend, Damaged, Result,
+    Damaged, Result,
     error::BoxedError,
     segment::{RecordFilter, Removed, Rewritten, Segment, SegmentFiles, require_unheld},
     steps::pause,
+    storage::Backend,
     sync::{Mutex, MutexGuard, lock},
 };
 

@@ -20,9 +20,10 @@ use super::{
     writer::WriterState,
 };
 use crate::{
-    Backend, Result,
+    Result,
     error::BoxedError,
     segment::SegmentFiles,
+    storage::Backend,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 

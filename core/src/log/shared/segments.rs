@@ -12,10 +12,11 @@ pub(crate) use self::{
 };
 use super::{directory::Directory, status::Status, subscribers::Postponed};
 use crate::{
-    Backend, Damaged, Error, Offset, Record, Result,
+    Damaged, Error, Offset, Record, Result,
     error::BoxedError,
     memory,
     segment::{Place, Segment, SegmentFiles},
+    storage::Backend,
     sync::{
         Mutex, MutexGuard,
         atomic::{

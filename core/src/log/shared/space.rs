@@ -16,13 +16,13 @@ use super::{
     writer::{Writer, WriterGuard, WriterState},
 };
 use crate::{
-    Access, Backend, BackendFile, Error, Offset, Result,
+    Error, Offset, Result,
     error::BoxedError,
     file_names::store_name,
     format::ENTRY_BYTES,
     index::PREPARED_BYTES_MIN,
     segment::{SegmentFiles, probe_space},
-    storage::unreadable::BLOCK_BYTES,
+    storage::{Access, Backend, BackendFile, unreadable::BLOCK_BYTES},
     sync::thread,
 };
 

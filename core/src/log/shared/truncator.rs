@@ -15,7 +15,7 @@ use super::{
     writer::{Writer, WriterState},
 };
 use crate::{
-    Backend, Durability, Error, Gap, Offset, Options, Result,
+    Durability, Error, Gap, Offset, Options, Result,
     error::BoxedError,
     format::GAP_FRAME_BYTES_MAX,
     index::bytes_in_memory,
@@ -24,6 +24,7 @@ use crate::{
         CutCopy, Segment, create_gap_segment, remove_files, remove_index, remove_kept,
         remove_store, require_unheld, sync_directory,
     },
+    storage::Backend,
     sync::{Mutex, MutexGuard},
 };
 

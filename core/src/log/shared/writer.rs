@@ -13,9 +13,10 @@ use super::{
     subscribers::Postponed,
 };
 use crate::{
-    Backend, Error, Gap, Offset, Result,
+    Error, Gap, Offset, Result,
     error::BoxedError,
     segment::{Place, Segment, SegmentFiles},
+    storage::Backend,
     sync::{
         Mutex, MutexGuard,
         atomic::{

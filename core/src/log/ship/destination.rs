@@ -3,12 +3,12 @@
 use std::fmt;
 
 use crate::{
-    Backend, Durability, Error, GapCause, Header, Log, NewRecord, Offset, ProducerLast, Record,
-    Result,
+    Durability, Error, GapCause, Header, Log, NewRecord, Offset, ProducerLast, Record, Result,
     log::shared::{
         outbox::{Receipt, SourceId},
         producer_table::BATCHES_MAX,
     },
+    storage::Backend,
 };
 
 /// A log to which [`Log::ship_to`] can deliver records. For any other service, use [`Log::ship_with`].

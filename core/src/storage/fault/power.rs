@@ -355,7 +355,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::FaultBackend;
-    use crate::{Access, Backend, BackendFile};
+    use crate::storage::{Access, Backend, BackendFile};
 
     fn states(disk: &FaultBackend) -> BTreeSet<Option<Vec<u8>>> {
         let cuts = disk.power_cuts(64, 0);

@@ -11,7 +11,7 @@ use crate::{Error, Result, storage::fs::show, sync::process::OwningProcess};
 /// The lock is an `flock` on the directory itself. On a shared file system (NFS, SMB, 9p, FUSE) other machines do not
 /// see it, so a byte-range lock is also taken on the file `proglog.lock`, which stays in the directory. On Linux, that
 /// second lock is lost if the process closes any other descriptor of the file, for example while copying the directory.
-/// [`Backend::limitations`](crate::Backend::limitations) reports if other machines may see neither lock. Windows cannot
+/// [`Backend::limitations`](crate::storage::Backend::limitations) reports if other machines may see neither lock. Windows cannot
 /// lock a directory, so it locks only the file.
 ///
 /// [`FsBackend::open`](super::FsBackend::open) takes this lock itself. Only a program that writes to the directory in

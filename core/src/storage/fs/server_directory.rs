@@ -71,7 +71,7 @@ impl Drop for JournalOwner {
     }
 }
 
-/// Lets this process open the logs of an unfinished copy. [`Unfinished`](crate::Unfinished) already holds a
+/// Lets this process open the logs of an unfinished copy. [`Unfinished`](crate::embed::Unfinished) already holds a
 /// `CopyOwner`, so create one only if you write the marker file yourself.
 ///
 /// Otherwise [`FsBackend`](super::FsBackend) refuses to open a directory that contains the file [`CopyOwner::MARK`], or

@@ -30,7 +30,7 @@ pub(super) enum Owner {
     },
     #[cfg(unix)]
     Mapped {
-        _map: crate::system::mapped::Map,
+        _map: crate::storage::fs::system::mapped::Map,
     },
 }
 
@@ -66,7 +66,7 @@ impl Region {
 
     /// Wraps a mapped file, whose first `frozen` bytes will not be written through this map.
     #[cfg(unix)]
-    pub(crate) fn mapped(map: crate::system::mapped::Map, frozen: usize) -> Self {
+    pub(crate) fn mapped(map: crate::storage::fs::system::mapped::Map, frozen: usize) -> Self {
         assert!(frozen <= map.memory.len(), "outside the map");
         Self {
             start: map.memory.as_mut_ptr(),

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Frames, Next, Offset, Record};
+use proglog::{Next, Offset, Record, format::Frames};
 
 use crate::{
     Engine, ErrorKind, Result, Subscription,

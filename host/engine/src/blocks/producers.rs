@@ -2,7 +2,7 @@
 
 use std::{iter, ops::Range};
 
-use proglog::{Offset, Record, Sequencer};
+use proglog::{Offset, Record, embed::Sequencer};
 
 use crate::{Error, ErrorKind, Result};
 

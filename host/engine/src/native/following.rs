@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Backend, Log, Next, Offset, Record};
+use proglog::{Log, Next, Offset, Record, storage::Backend};
 
 use crate::{
     Result, Subscription, lock,

@@ -3,8 +3,10 @@
 use std::{iter, num::NonZero, ops::Range, time::Duration};
 
 use proglog::{
-    AppendOptions, Backend, Durability, Frames, GapCause, Limitation, Location, Log, NewRecord,
-    Next, Offset, Record, Report, SegmentReport,
+    AppendOptions, Durability, GapCause, Log, NewRecord, Next, Offset, Record,
+    format::Frames,
+    report::{Location, Report, SegmentReport},
+    storage::{Backend, Limitation},
 };
 
 use crate::{

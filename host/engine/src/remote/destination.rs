@@ -2,7 +2,9 @@
 
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use proglog::{
-    Delivery, Destination, Frame, Gap, GapCause, ProducerLast, Receipt, Record, Shipment, SourceId,
+    Gap, GapCause, ProducerLast, Record,
+    format::Frame,
+    ship::{Delivery, Destination, Receipt, Shipment, SourceId},
 };
 use ureq::http::Method;
 

@@ -10,7 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Frame, Frames, Next, Offset};
+use proglog::{
+    Next, Offset,
+    format::{Frame, Frames},
+};
 
 use super::connection::Connection;
 use crate::{

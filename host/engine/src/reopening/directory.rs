@@ -63,13 +63,13 @@ pub(super) fn probe(directory: &Path) -> Result<()> {
     let bytes = (log_bytes / PROBE_PART).clamp(PROBE_BYTES_MIN, PROBE_BYTES_MAX);
     let write = || -> io::Result<()> {
         let mut file = File::create(&path)?;
-        match proglog::system::uninterrupted(|| fs::remove_file(&path)) {
+        match proglog::embed::system::uninterrupted(|| fs::remove_file(&path)) {
             // A concurrent probe has removed the file.
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
             removed => removed?,
         }
         io::copy(&mut io::repeat(0).take(bytes), &mut file)?;
-        proglog::system::sync_data(&file, &path)
+        proglog::embed::system::sync_data(&file, &path)
     };
     write().map_err(|error| failed("write to", directory, &error))
 }
@@ -82,13 +82,13 @@ fn log_files(directory: &Path) -> Result<BTreeMap<String, (u64, Option<SystemTim
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             if name.contains(".store") || name.contains(".index") {
-                let found = proglog::system::entry_metadata(&entry)?;
+                let found = proglog::embed::system::entry_metadata(&entry)?;
                 files.insert(name, (found.len(), found.modified().ok()));
             }
         }
         Ok(files)
     };
-    proglog::system::uninterrupted(list).map_err(|error| failed("list", directory, &error))
+    proglog::embed::system::uninterrupted(list).map_err(|error| failed("list", directory, &error))
 }
 
 fn io_error(message: String) -> Error {

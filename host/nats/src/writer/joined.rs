@@ -2,7 +2,7 @@
 
 use std::{mem, sync::atomic::Ordering::SeqCst};
 
-use proglog::{NewRecord, Offset, Sequencer};
+use proglog::{NewRecord, Offset, embed::Sequencer};
 use proglog_engine::{
     blocks::may_repeat,
     joined::{Mark, is_lost_race, lost_race},

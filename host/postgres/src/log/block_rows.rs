@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use proglog::{Frame, Gap, GapCause, Offset};
+use proglog::{Gap, GapCause, Offset, format::Frame};
 use proglog_engine::{Result, blocks::records, copy::joined};
 
 use crate::{

@@ -2,7 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use proglog::{Frame, Frames, Offset, Sequencer};
+use proglog::{
+    Offset,
+    embed::Sequencer,
+    format::{Frame, Frames},
+};
 use proglog_engine::{
     Error, Result,
     blocks::{PRODUCER_WINDOW_BYTES, PRODUCER_WINDOW_FRAMES, find_producers, frames_from, records},

@@ -7,7 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Compacted, Compaction, GapCause, Offset, Record};
+use proglog::{
+    GapCause, Offset, Record,
+    maintain::{Compacted, Compaction},
+};
 use proglog_engine::{
     Engine, Error, ErrorKind, Result,
     blocks::records,

@@ -2,7 +2,7 @@
 
 use std::{any::Any, ops::Range, sync::Arc, time::Instant};
 
-use proglog::{AppendOptions, Frame, NewRecord, Offset, Sequencer};
+use proglog::{AppendOptions, NewRecord, Offset, embed::Sequencer, format::Frame};
 use proglog_engine::{
     Engine, Error, ErrorKind, Result,
     blocks::{may_repeat, records},

@@ -5,7 +5,7 @@ use std::{
     sync::atomic::{AtomicU32, Ordering::Relaxed},
 };
 
-use proglog::{Frame, Offset, embed::HistorySource};
+use proglog::{Offset, embed::HistorySource, format::Frame};
 
 use super::{Fault, Guest, Result};
 use crate::ErrorKind;

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Compaction, Offset};
+use proglog::{Offset, maintain::Compaction};
 use proglog_abi::Work;
 use serde::de::DeserializeOwned;
 

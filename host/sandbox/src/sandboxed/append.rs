@@ -3,8 +3,8 @@
 use std::{ops::Range, path::Path};
 
 use proglog::{
-    AppendOptions, Appending, Frames, GapCause, NewRecord, Offset, ProducerLast, Result,
-    embed::Drafts,
+    AppendOptions, Appending, GapCause, NewRecord, Offset, ProducerLast, Result, embed::Drafts,
+    format::Frames,
 };
 use proglog_engine::reopening::OpenLog;
 

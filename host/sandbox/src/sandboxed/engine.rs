@@ -2,7 +2,10 @@
 
 use std::{iter, ops::Range, time::Duration};
 
-use proglog::{AppendOptions, Durability, Frames, GapCause, Limitation, NewRecord, Next, Offset};
+use proglog::{
+    AppendOptions, Durability, GapCause, NewRecord, Next, Offset, format::Frames,
+    storage::Limitation,
+};
 use proglog_engine::{
     forward,
     native::{fallible, infallible},

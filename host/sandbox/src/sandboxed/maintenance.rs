@@ -3,7 +3,10 @@
 use std::{num::NonZero, ops::Range, path::Path, time::Duration};
 
 use proglog::{
-    Compacted, Compaction, Gap, Offset, Report, Result, Retention, SegmentReport, Unfinished,
+    Gap, Offset, Result, Retention,
+    embed::Unfinished,
+    maintain::{Compacted, Compaction},
+    report::{Report, SegmentReport},
 };
 
 use super::Log;

@@ -2,7 +2,7 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use proglog::{FsBackend, Options, Repair, Result, embed::Postponed};
+use proglog::{Options, Result, embed::Postponed, maintain::Repair, storage::FsBackend};
 
 use super::{Handle, Limits, Log, shared::Shared};
 use crate::{
@@ -158,7 +158,7 @@ fn repair(directory: &Path, mode: Mode, options: &Options) -> crate::Result<Repa
     let memory = MemoryShare::new(&Arc::default(), limits.memory_bytes_max, None);
     let guest = Guest::instantiate(&opener, &files, options, memory);
     let repaired = guest.map_err(Fault::into_start_error)?.repair(mode);
-    proglog::Backend::release(files.host());
+    proglog::storage::Backend::release(files.host());
     repaired.map_err(|fault| match fault {
         Fault::Refused(error) => error,
         Fault::Broken(reason) => {

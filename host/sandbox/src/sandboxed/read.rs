@@ -3,8 +3,11 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use proglog::{
-    Durability, Frames, Limitation, Location, Offset, Record, Report, Result, SegmentSummary,
+    Durability, Offset, Record, Result,
     embed::Postponed,
+    format::Frames,
+    report::{Location, Report, SegmentSummary},
+    storage::Limitation,
 };
 
 use super::Log;

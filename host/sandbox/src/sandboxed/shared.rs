@@ -9,8 +9,9 @@ use std::{
 };
 
 use proglog::{
-    AppendOptions, Error, NewRecord, Offset, Report, Result,
+    AppendOptions, Error, NewRecord, Offset, Result,
     embed::{AppendQueue, AppendTarget, Postponed},
+    report::Report,
 };
 
 use crate::{

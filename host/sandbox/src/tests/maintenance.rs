@@ -68,7 +68,10 @@ fn either_engine_compacts_to_the_same_bytes() {
         assert!(by_wasm.records_removed > 40, "{by_wasm:?}");
         // A second compaction changes nothing.
         for (_, log) in &logs {
-            assert_eq!(log.compact(compaction), Ok(proglog::Compacted::default()));
+            assert_eq!(
+                log.compact(compaction),
+                Ok(proglog::maintain::Compacted::default())
+            );
             assert_eq!(first_deletion(&**log), Some(first), "{compaction:?}");
         }
         numbers = numbers.end..numbers.end + 60;
@@ -356,7 +359,7 @@ fn compaction_errors_name_the_path_on_the_host() {
     let [left_alone] = &compacted.left_alone[..] else {
         panic!("{compacted:?}")
     };
-    let proglog::LeftAloneReason::Failed(message) = &left_alone.reason else {
+    let proglog::maintain::LeftAloneReason::Failed(message) = &left_alone.reason else {
         panic!("{left_alone:?}")
     };
     let path = directory.path().join(&in_the_way);

@@ -1,6 +1,6 @@
 //! A lack of memory fails one call. The guest does not trap, and earlier records stay.
 
-use proglog::MemoryBackend;
+use proglog::storage::MemoryBackend;
 
 use super::*;
 

@@ -159,13 +159,13 @@ pub(super) fn add(
     let newline = if is_unfinished { "\n" } else { "" };
     let write = || -> io::Result<()> {
         let line = serde_json::to_string(&line)?;
-        match proglog::FsBackend::create_file(file, 0o666) {
+        match proglog::storage::FsBackend::create_file(file, 0o666) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
         let mut file = OpenOptions::new().create(true).append(true).open(file)?;
         file.write_all(format!("{newline}{line}\n").as_bytes())?;
-        proglog::system::sync_all(&file)
+        proglog::embed::system::sync_all(&file)
     };
     write().map_err(|error| format!("could not write to {name}: {error}"))
 }

@@ -66,7 +66,7 @@ pub(super) enum Address {
 impl Address {
     /// The file is read again later, when the process may have another working directory.
     pub(super) fn file(path: &Path) -> Self {
-        Self::File(proglog::FsBackend::anchored(path))
+        Self::File(proglog::storage::FsBackend::anchored(path))
     }
 }
 

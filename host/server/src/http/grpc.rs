@@ -21,7 +21,7 @@ use axum::{
 };
 use futures_util::stream::try_unfold;
 use http_body_util::BodyExt;
-use proglog::{Frames, Offset};
+use proglog::{Offset, format::Frames};
 use prost::Message;
 use tokio::{sync::mpsc, time::sleep};
 use tokio_stream::{StreamExt, wrappers::ReceiverStream};

@@ -7,7 +7,10 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use proglog::{Location, Offset, ProducerLast, Retention, SegmentSummary};
+use proglog::{
+    Offset, ProducerLast, Retention,
+    report::{Location, SegmentSummary},
+};
 use proglog_engine::wire::without_bom;
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,7 @@ use axum::{
     http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use proglog::{AppendOptions, Compaction, GapCause, Offset, Retention};
+use proglog::{AppendOptions, GapCause, Offset, Retention, maintain::Compaction};
 use proglog_engine::wire::{check_json, without_bom};
 use serde::Serialize;
 

@@ -56,7 +56,7 @@ impl Tls {
     /// Returns a message if a file cannot be read or is invalid.
     pub fn open(files: TlsFiles) -> Result<Self, String> {
         // The files are read again later, when the process may have another working directory.
-        let anchored = proglog::FsBackend::anchored;
+        let anchored = proglog::storage::FsBackend::anchored;
         let files = TlsFiles {
             certificate: anchored(&files.certificate),
             key: anchored(&files.key),

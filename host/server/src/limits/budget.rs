@@ -53,7 +53,8 @@ pub(crate) static BUDGET: LazyLock<Budget> = LazyLock::new(|| {
     // Leave some descriptors outside the pool for the log at `/`, metadata files and the runtime.
     let unpooled = (descriptors / 8).clamp(32, 1024);
     let records_max = (bytes / BYTES_PER_RECORD).clamp(RECORDS_MAX_MIN, RECORDS_MAX);
-    let open_logs_max = usize::try_from(proglog::system::address_bytes() / LOG_ADDRESS_BYTES);
+    let open_logs_max =
+        usize::try_from(proglog::embed::system::address_bytes() / LOG_ADDRESS_BYTES);
     Budget {
         log_descriptors_min: descriptors / open_logs_max.unwrap_or(usize::MAX).max(8),
         bodies: Pool::new(4 * sixteenth, Some(Purpose::Bodies)),
@@ -251,7 +252,7 @@ impl<S> AsRef<[u8]> for Charged<S> {
 
 /// Returns how many files this process may have open.
 fn descriptors_max() -> usize {
-    if let Some(limit) = proglog::system::descriptor_limit() {
+    if let Some(limit) = proglog::embed::system::descriptor_limit() {
         return usize::try_from(limit).map_or(DESCRIPTORS_MAX, |it| it.min(DESCRIPTORS_MAX));
     }
     DESCRIPTORS_IF_UNLIMITED

@@ -2,7 +2,10 @@
 
 use std::ops::Range;
 
-use proglog::{Frame, Frames, Offset, Record};
+use proglog::{
+    Offset, Record,
+    format::{Frame, Frames},
+};
 use proglog_engine::scan::damaged;
 
 use crate::{Engine, Error, ErrorKind, Result, sha256};

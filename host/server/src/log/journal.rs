@@ -35,7 +35,10 @@ use std::{
     time::Duration,
 };
 
-use proglog::{Clock, Durability, JournalOwner, Offset, Options, Sequencer};
+use proglog::{
+    Clock, Durability, Offset, Options,
+    embed::{JournalOwner, Sequencer},
+};
 use proglog_engine::{home::STREAMS, numbers::StreamId};
 use tokio::time::Instant;
 

@@ -16,7 +16,7 @@ use std::{
     },
 };
 
-use proglog::{Frame, Offset};
+use proglog::{Offset, format::Frame};
 
 pub use self::last::first_of_last;
 use self::{chunk::Rendering, live::Audience, text::Text};

@@ -2,7 +2,7 @@
 
 use std::{ops::Range, sync::Arc};
 
-use proglog::{Frames, GapCause, Offset, Record};
+use proglog::{GapCause, Offset, Record, format::Frames};
 use proglog_engine::outage::describe_offsets;
 
 use crate::{Engine, Error, ErrorKind, Home, Result, metrics::METRICS};

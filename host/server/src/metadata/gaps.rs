@@ -3,7 +3,10 @@
 
 use std::{collections::HashMap, ops::Range};
 
-use proglog::{Frame, Frames, GapCause, Offset};
+use proglog::{
+    GapCause, Offset,
+    format::{Frame, Frames},
+};
 use proglog_engine::{
     numbers::{Life, Revision},
     scan::READ_BYTES,

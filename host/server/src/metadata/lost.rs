@@ -11,8 +11,9 @@ use std::{
 };
 
 use proglog::{
-    FsBackend, Offset, Options,
+    Offset, Options,
     format::{ENTRY_BYTES, INDEX_SUFFIX, STORE_SUFFIX, base_in_name},
+    storage::FsBackend,
 };
 use proglog_engine::numbers::StreamId;
 use serde::{Deserialize, Serialize};

@@ -33,7 +33,7 @@ use crate::{log::JournalLimits, storage::home::disk::Disk};
 const A: Name = 1;
 const B: Name = 2;
 const FULL: DiskFault = DiskFault::Full { free_bytes: 0 };
-const ERROR: DiskFault = DiskFault::Once(proglog::Fault::Error);
+const ERROR: DiskFault = DiskFault::Once(proglog::testing::Fault::Error);
 
 impl Plan {
     /// Uses the journal for everything.

@@ -20,7 +20,7 @@ use base64::{
     prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD},
 };
 use fastrand::Rng;
-use proglog::{AppendOptions, Clock, NewRecord, Offset, Options, Sequencer};
+use proglog::{AppendOptions, Clock, NewRecord, Offset, Options, embed::Sequencer};
 use ring::hmac;
 use serde_json::{Value, json};
 use tokio::{sync::oneshot, task::JoinHandle};

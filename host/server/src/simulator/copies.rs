@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use fastrand::Rng;
-use proglog::Backend;
+use proglog::storage::Backend;
 use tokio::runtime::Builder;
 
 use super::{
@@ -311,7 +311,10 @@ fn an_interrupted_restore_leaves_the_old_state_or_the_new_one_or_is_refused() {
         (Some("a"), ["old", "oldnew", "-", "new"]),
         (Some("c"), ["oldnew", "oldnew", "old", "new"]),
     ];
-    let faults = [DiskFault::Crash, DiskFault::Once(proglog::Fault::Error)];
+    let faults = [
+        DiskFault::Crash,
+        DiskFault::Once(proglog::testing::Fault::Error),
+    ];
     for ((only, after), fault) in restores
         .into_iter()
         .flat_map(|it| faults.map(|fault| (it, fault)))

@@ -6,7 +6,12 @@ use std::{
 };
 
 use fastrand::Rng;
-use proglog::{Access, Backend, BackendFile, FaultBackend, Frame, Frames, Record};
+use proglog::{
+    Record,
+    format::{Frame, Frames},
+    storage::{Access, Backend, BackendFile},
+    testing::FaultBackend,
+};
 
 use super::{
     audit::Depth,

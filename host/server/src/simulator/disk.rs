@@ -10,7 +10,10 @@ use std::{
 };
 
 use proglog::{
-    Access, Backend, BackendFile, FaultBackend, FaultFile, Log, LogEnd, Offset, Options,
+    Log, Offset, Options,
+    embed::LogEnd,
+    storage::{Access, Backend, BackendFile},
+    testing::{FaultBackend, FaultFile},
 };
 use proglog_engine::{native::NativeLog, outage::OutageReporter, reopening::Opener};
 

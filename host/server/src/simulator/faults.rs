@@ -49,11 +49,11 @@ impl Fault {
         let (after, kind) = match random.u8(..8) {
             0 | 1 => (
                 random.u64(..=after_max),
-                DiskFault::Once(proglog::Fault::Error),
+                DiskFault::Once(proglog::testing::Fault::Error),
             ),
             2 => (
                 random.u64(..=after_max),
-                DiskFault::Once(proglog::Fault::Half),
+                DiskFault::Once(proglog::testing::Fault::Half),
             ),
             3 => (random.u64(..=after_max) / 2, DiskFault::Full { free_bytes }),
             _ => (random.u64(..=after_max), DiskFault::Crash),

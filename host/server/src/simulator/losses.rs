@@ -3,7 +3,7 @@
 use std::{ops::Range, path::PathBuf};
 
 use fastrand::Rng;
-use proglog::{Frames, Record};
+use proglog::{Record, format::Frames};
 
 use super::{
     audit::Depth,

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use proglog::{AppendOptions, Clock, Durability, NewRecord, Offset, Options, Sequencer};
+use proglog::{AppendOptions, Clock, Durability, NewRecord, Offset, Options, embed::Sequencer};
 use serde_json::json;
 
 use super::{

@@ -11,7 +11,10 @@ use std::{
     time::Duration,
 };
 
-use proglog::{Access, Backend, BackendFile, Fault, FaultBackend, FaultFile};
+use proglog::{
+    storage::{Access, Backend, BackendFile},
+    testing::{Fault, FaultBackend, FaultFile},
+};
 use proglog_engine::reopening::PAUSE;
 
 use crate::limits::reserve::DiskSpace;

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, io, path::Path};
 
 use percent_encoding::percent_decode_str;
-use proglog::{
+use proglog::embed::{
     JournalOwner,
     system::{current_path, entry_path},
 };

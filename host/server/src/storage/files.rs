@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, fs, path::Path};
 
 use proglog::{
-    CopyOwner,
+    embed::CopyOwner,
     format::{FORMAT_FILE, base_in_name},
 };
 use proglog_engine::home::STREAMS;
@@ -189,7 +189,7 @@ fn parses<T: DeserializeOwned>(home: &Home, file: &str) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use proglog::Unfinished;
+    use proglog::embed::Unfinished;
 
     use super::*;
 

@@ -4,7 +4,7 @@ pub(super) mod trace;
 
 use std::{mem, sync::Mutex, time::Duration};
 
-use proglog::{AgeClock, Offset, Retention};
+use proglog::{Offset, Retention, embed::AgeClock};
 use proglog_engine::{
     catalog::LIFE_MAX,
     home::JoinedHome,

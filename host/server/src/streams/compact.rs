@@ -4,7 +4,10 @@
 
 use std::time::Duration;
 
-use proglog::{Compacted, Compaction, Offset};
+use proglog::{
+    Offset,
+    maintain::{Compacted, Compaction},
+};
 use proglog_engine::joined::lost_race;
 
 use super::{Stream, policy::FOR_EVER_MS};

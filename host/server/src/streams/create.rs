@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use proglog::{Durability, Frames, Header, NewRecord, Offset, Record};
+use proglog::{Durability, Header, NewRecord, Offset, Record, format::Frames};
 use proglog_engine::{
     joined::Edition,
     numbers::Life,

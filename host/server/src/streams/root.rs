@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use proglog::{AgeClock, Offset, Retention};
+use proglog::{Offset, Retention, embed::AgeClock};
 use proglog_engine::{joined::lost_race, numbers::Cut};
 use tokio::time::Instant;
 

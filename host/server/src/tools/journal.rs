@@ -8,7 +8,7 @@
 
 use std::path::Path;
 
-use proglog::{DirectoryLock, Options};
+use proglog::{Options, storage::DirectoryLock};
 use proglog_engine::home::STREAMS;
 use serde::Serialize;
 

@@ -19,7 +19,10 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use proglog::{Frame, Frames, GapCause, Offset, Options};
+use proglog::{
+    GapCause, Offset, Options,
+    format::{Frame, Frames},
+};
 use proglog_engine::numbers::StreamId;
 use serde::Serialize;
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use percent_encoding::percent_decode_str;
-use proglog::{FsBackend, Offset, Options};
+use proglog::{Offset, Options, storage::FsBackend};
 use proglog_engine::home::STREAMS;
 use serde::{
     Serialize,

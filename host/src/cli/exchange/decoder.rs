@@ -1,7 +1,10 @@
 //! Reads an export.
 
 use bytes::Bytes;
-use proglog::{Frame, Frames, Offset};
+use proglog::{
+    Offset,
+    format::{Frame, Frames},
+};
 use proglog_engine::wire::without_bom;
 use proglog_follow::is_text;
 
@@ -192,7 +195,7 @@ fn line_bytes_max(record_bytes_max: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use proglog::{Clock, Header, Log, MemoryBackend, NewRecord, Offset, Options};
+    use proglog::{Clock, Header, Log, NewRecord, Offset, Options, storage::MemoryBackend};
 
     use super::{super::Encoder, Decoder, Format, Item, Rejection};
 

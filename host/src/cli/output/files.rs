@@ -2,7 +2,7 @@
 
 use std::{fs::File, io, path::Path};
 
-use proglog::FsBackend;
+use proglog::storage::FsBackend;
 use proglog_follow::{Identity, identity};
 use tempfile::{Builder, NamedTempFile};
 

@@ -5,7 +5,7 @@ use std::{
     path::Path,
 };
 
-use proglog::{Damage, IndexState, Report, TornTail};
+use proglog::report::{Damage, IndexState, Report, TornTail};
 
 use crate::cli::{text::count, url::url_in};
 

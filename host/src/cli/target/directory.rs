@@ -7,8 +7,10 @@ use std::{
 };
 
 use proglog::{
-    Backend, FsBackend, Offset, Report,
+    Offset,
     format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name},
+    report::Report,
+    storage::{Backend, FsBackend},
 };
 use proglog_engine::home::CONFIG_FILE;
 use proglog_host::{CopiedStreams, DirectoryCopy, Engine, ErrorKind, metadata};
@@ -59,7 +61,7 @@ fn file_names(directory: &Path) -> BTreeSet<String> {
     let names = files.and_then(|files| files.list().ok());
     names
         .into_iter()
-        .flat_map(proglog::system::current_names)
+        .flat_map(proglog::embed::system::current_names)
         .collect()
 }
 

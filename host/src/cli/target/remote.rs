@@ -2,7 +2,10 @@
 
 use std::{env, ops::Range, path::Path};
 
-use proglog::{Compacted, Compaction, Durability, Offset, Options, Retention};
+use proglog::{
+    Durability, Offset, Options, Retention,
+    maintain::{Compacted, Compaction},
+};
 use proglog_engine::remote::{RemoteStream, StreamList, check_import};
 use proglog_follow::Destination;
 use proglog_host::{Copies, Engine, Mode, RemoteAccess, RemoteLog, metadata::Truncation};

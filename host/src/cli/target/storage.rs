@@ -11,7 +11,10 @@ use std::{
     time::Duration,
 };
 
-use proglog::{Compacted, Compaction, Durability, GapCause, Offset, Options, ProducerLast};
+use proglog::{
+    Durability, GapCause, Offset, Options, ProducerLast,
+    maintain::{Compacted, Compaction},
+};
 use proglog_engine::{
     home::{CONFIG_FILE, STREAMS},
     native::files_to_read,

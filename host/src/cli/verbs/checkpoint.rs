@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use proglog::JournalOwner;
+use proglog::embed::JournalOwner;
 use proglog_host::journal::{Checkpointed, checkpoint};
 
 use super::serve::log_format::log_to_stderr;

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Args;
-use proglog::{Compacted, Compaction, LeftAlone, LeftAloneReason};
+use proglog::maintain::{Compacted, Compaction, LeftAlone, LeftAloneReason};
 
 use crate::cli::{
     failure::{Done, Failure, exit},

@@ -8,7 +8,10 @@ use std::{
 };
 
 use clap::Args;
-use proglog::{Damage, Gap, Location, Offset, Record, Report, SegmentSummary, TornTail};
+use proglog::{
+    Gap, Offset, Record,
+    report::{Damage, Location, Report, SegmentSummary, TornTail},
+};
 use proglog_engine::wire::RecordView;
 use proglog_host::{Engine, ErrorKind};
 use serde::Serialize;

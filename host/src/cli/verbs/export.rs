@@ -9,7 +9,10 @@ use std::{
 };
 
 use clap::Args;
-use proglog::{Gap, Location, Offset, Record, Report};
+use proglog::{
+    Gap, Offset, Record,
+    report::{Location, Report},
+};
 use proglog_host::{Engine, ErrorKind};
 use serde_json::json;
 

@@ -8,7 +8,10 @@ use std::{
 };
 
 use clap::Args;
-use proglog::{Offset, Report, SegmentSummary};
+use proglog::{
+    Offset,
+    report::{Report, SegmentSummary},
+};
 use proglog_host::Engine;
 use serde::Serialize;
 

@@ -11,7 +11,7 @@ use clap_mangen::{
     Man as Page,
     roff::{Roff, bold, roman},
 };
-use proglog::FsBackend;
+use proglog::storage::FsBackend;
 use serde_json::json;
 
 use crate::cli::{

@@ -3,7 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use proglog::{Kept, Log, Lost, Options, Repair as Repaired, SetAside, SetAsideReason};
+use proglog::{
+    Log, Options,
+    maintain::{Kept, Lost, Repair as Repaired, SetAside, SetAsideReason},
+};
 use proglog_engine::native::files_to_write;
 use proglog_host::{
     DirectoryCopy,

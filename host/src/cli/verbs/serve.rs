@@ -20,7 +20,7 @@ use std::{
 
 use axum::http::{HeaderValue, uri::Authority};
 use clap::{Args, Command, builder::BoolishValueParser};
-use proglog::JournalOwner;
+use proglog::embed::JournalOwner;
 #[cfg(feature = "tls")]
 use proglog_host::http::{Tls, TlsFiles};
 use proglog_host::{

@@ -3,7 +3,7 @@
 use std::{ops::Range, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Args;
-use proglog::{Offset, Retention, SegmentSummary};
+use proglog::{Offset, Retention, report::SegmentSummary};
 use proglog_engine::wire::CLOSED_HEADER;
 use proglog_host::{
     Engine, ErrorKind,

@@ -6,9 +6,9 @@ use std::{fmt, path::PathBuf};
 
 use clap::Args;
 use proglog::{
-    AppendOptions, Damage, Durability, Error, GapCause, IndexState, Log, NewRecord, Offset,
-    Options, Record, TornTail,
+    AppendOptions, Durability, Error, GapCause, Log, NewRecord, Offset, Options, Record,
     format::{INDEX_SUFFIX, base_in_name},
+    report::{Damage, IndexState, TornTail},
 };
 use proglog_engine::native::{files_to_write, open_to_read};
 use proglog_host::DirectoryCopy;
@@ -374,7 +374,9 @@ impl Copier<'_> {
 }
 
 /// Returns the sound records of a log.
-fn undamaged<B: proglog::Backend>(log: &Log<B>) -> impl Iterator<Item = proglog::Result<Record>> {
+fn undamaged<B: proglog::storage::Backend>(
+    log: &Log<B>,
+) -> impl Iterator<Item = proglog::Result<Record>> {
     let is_damaged = |it: &proglog::Result<Record>| matches!(it, Err(Error::Corrupt { .. }));
     log.scan(..).filter(move |it| !is_damaged(it))
 }

@@ -8,7 +8,10 @@ use std::{
 };
 
 use clap::Args;
-use proglog::{Offset, Report, TornTail};
+use proglog::{
+    Offset,
+    report::{Report, TornTail},
+};
 use proglog_host::metadata::{self, DamagedFile};
 use serde::Serialize;
 
@@ -104,7 +107,7 @@ impl Verify {
         let mut refusal = None;
         for directory in directories {
             // A newer format is not damage.
-            if let Err(e) = proglog::FsBackend::check_format(&directory) {
+            if let Err(e) = proglog::storage::FsBackend::check_format(&directory) {
                 refusal = Some(e);
                 continue;
             }
@@ -181,7 +184,7 @@ impl Verify {
             records: report.records(),
             damaged_records: report
                 .damage()
-                .map(proglog::Damage::offsets)
+                .map(proglog::report::Damage::offsets)
                 .fold(0, u64::saturating_add),
             error: None,
             lone_indexes: indexes_without_store(dir),

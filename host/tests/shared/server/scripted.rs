@@ -6,8 +6,10 @@ use std::{
 };
 
 use proglog::{
-    AppendOptions, Compacted, Compaction, Frames, Location, NewRecord, Offset, ProducerLast,
-    Record, Report, Retention, SegmentSummary,
+    AppendOptions, NewRecord, Offset, ProducerLast, Record, Retention,
+    format::Frames,
+    maintain::{Compacted, Compaction},
+    report::{Location, Report, SegmentSummary},
 };
 use proglog_host::{Engine, Error, Records, Result, Subscription};
 

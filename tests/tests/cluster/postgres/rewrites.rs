@@ -5,7 +5,7 @@ use std::{
     thread,
 };
 
-use proglog::{Clock, Compaction, NewRecord, Offset, Options};
+use proglog::{Clock, NewRecord, Offset, Options, maintain::Compaction};
 use proglog_harness::{Server, wait_until};
 use proglog_host::{Engine, EngineKind, Home, Mode};
 use serde_json::{Value, json};

@@ -10,7 +10,10 @@ use std::{
 };
 
 use fastrand::Rng;
-use proglog::{Clock, Error, FileAccess, FsBackend, Log, Offset, Options, Record};
+use proglog::{
+    Clock, Error, Log, Offset, Options, Record,
+    storage::{FileAccess, FsBackend},
+};
 use proglog_host::{Engine, ErrorKind, Mode, WasmLog};
 
 use super::{

@@ -1,7 +1,7 @@
 //! The changes that a workload makes to a log and to its model.
 
 use fastrand::Rng;
-use proglog::{Compaction, GapCause, Offset};
+use proglog::{GapCause, Offset, maintain::Compaction};
 use proglog_host::{Engine, Error, ErrorKind, Result};
 use proglog_tests::{
     model::{Model, Outcome},

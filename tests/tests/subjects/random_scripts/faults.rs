@@ -1,7 +1,7 @@
 //! The ways in which a workload makes calls fail.
 
 use fastrand::Rng;
-use proglog::{Fault, FaultBackend};
+use proglog::testing::{Fault, FaultBackend};
 
 use super::change::pick;
 

@@ -4,7 +4,7 @@ use std::{ops::Range, sync::Arc};
 
 use super::Appender;
 use crate::{
-    AppendOptions, Backend, Durability, Error, NewRecord, Offset, ProducerLast, Result,
+    AppendOptions, Durability, Error, NewRecord, Offset, ProducerLast, Result,
     error::BoxedError,
     log::shared::{
         producer_table::{BATCHES_MAX, Id, ProducerBatch, SequenceCheck},
@@ -13,6 +13,7 @@ use crate::{
     },
     segment::SegmentFiles,
     steps::finish,
+    storage::Backend,
 };
 
 /// Appended records that may still need their sync: see [`Appender::finish_append`].
@@ -225,7 +226,7 @@ impl<B: Backend> crate::log::shared::awaited::queue::AppendTarget for Appender<B
 
 #[cfg(test)]
 mod tests {
-    use crate::{Durability, Error, Log, MemoryBackend, Options};
+    use crate::{Durability, Error, Log, Options, storage::MemoryBackend};
 
     #[test]
     fn an_append_that_a_cut_and_a_close_overtake_does_not_poison_the_log() {

@@ -4,11 +4,12 @@ use std::ops::Range;
 
 use super::{Appender, conditional::PendingAppend};
 use crate::{
-    AppendOptions, Backend, Durability, Error, Frame, Gap, GapCause, Offset, Result,
+    AppendOptions, Durability, Error, Gap, GapCause, Offset, Result,
     error::BoxedError,
-    format::GAP_FRAME_BYTES_MAX,
+    format::{Frame, GAP_FRAME_BYTES_MAX},
     log::shared::{subscribers::Postponed, truncator::is_wide, writer::WriterGuard},
     segment::{Segment, create_gap_segment},
+    storage::Backend,
 };
 
 impl<B: Backend> Appender<B> {

@@ -6,7 +6,8 @@ use fastrand::Rng;
 
 use super::{Outcome, Queued};
 use crate::{
-    AppendOptions, Clock, Durability, Fault, FaultBackend, Log, NewRecord, Offset, Options, Result,
+    AppendOptions, Clock, Durability, Log, NewRecord, Offset, Options, Result,
+    storage::fault::{Fault, FaultBackend},
     sync::lock,
 };
 

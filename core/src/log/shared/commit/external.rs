@@ -3,7 +3,7 @@
 use std::{io, sync::Arc};
 
 use super::{CompletedSync, GroupCommit};
-use crate::{Backend, Offset, error::BoxedError, segment::SegmentFiles};
+use crate::{Offset, error::BoxedError, segment::SegmentFiles, storage::Backend};
 
 /// Records that are written to the active store, and wait for its sync.
 pub struct ExternalSync<B: Backend> {

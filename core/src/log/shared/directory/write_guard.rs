@@ -9,7 +9,9 @@
 use std::{ops::Deref, sync::PoisonError};
 
 use super::Directory;
-use crate::{Backend, Result, error::BoxedError, log::shared::subscribers::Postponed, sync::lock};
+use crate::{
+    Result, error::BoxedError, log::shared::subscribers::Postponed, storage::Backend, sync::lock,
+};
 
 /// The backend of a log whose directory stays locked as long as this value exists.
 pub(crate) struct WriteGuard<'a, B: Backend>(&'a Directory<B>);

@@ -11,8 +11,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Receipt, SourceId};
 use crate::{
-    Access, Backend, BackendFile, Clock, Error, Offset, ProducerLast, Result, error::BoxedError,
-    segment::sync_directory, sync::thread::ThreadId,
+    Clock, Error, Offset, ProducerLast, Result,
+    error::BoxedError,
+    segment::sync_directory,
+    storage::{Access, Backend, BackendFile},
+    sync::thread::ThreadId,
 };
 
 pub(crate) const OUTBOX_FILE: &str = "proglog.outbox";

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Appended, Id, ProducerBatch, SequenceCheck, Sequences, TableBuilder, last_to};
 use crate::{
-    AppendOptions, Error, Frames, NewRecord, Offset, Options, ProducerLast, Record, Result,
+    AppendOptions, Error, NewRecord, Offset, Options, ProducerLast, Record, Result, format::Frames,
     segment::Batch,
 };
 

@@ -4,10 +4,11 @@ use std::ops::Range;
 
 use super::Producers;
 use crate::{
-    Backend, BackendFile, Offset, Result,
+    Offset, Result,
     error::BoxedError,
     log::shared::{retries::Retries, segments::SegmentList},
     segment::SegmentFiles,
+    storage::{Backend, BackendFile},
 };
 
 /// How far back to search, in bytes and in frames. Counts frames instead of offsets, because one gap frame can span a
@@ -135,7 +136,7 @@ pub(super) fn first_in(range: Range<Offset>, holds: impl Fn(Offset) -> bool) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Error, Log, MemoryBackend, Options};
+    use crate::{Error, Log, Options, storage::MemoryBackend};
 
     /// Returns the first offset of each frame in the log, and the frame's size in bytes.
     fn frames(log: &Log<MemoryBackend>) -> Vec<(Offset, u64)> {

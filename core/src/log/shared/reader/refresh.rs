@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use super::Reader;
 use crate::{
-    Access, Backend, Durability, Error, Offset, Result,
+    Durability, Error, Offset, Result,
     error::BoxedError,
     file_names::index_name,
     log::shared::{
@@ -23,6 +23,7 @@ use crate::{
         writer::WriterState,
     },
     segment::{Segment, SegmentFiles},
+    storage::{Access, Backend},
     sync::atomic::Ordering::SeqCst,
 };
 #[cfg(not(target_family = "wasm"))]

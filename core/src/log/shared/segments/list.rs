@@ -3,12 +3,13 @@
 use std::{io, sync::Arc};
 
 use crate::{
-    Backend, Error, Offset, Result,
+    Error, Offset, Result,
     error::BoxedError,
     file_names::store_name,
     log::shared::arrivals::RetentionCache,
     memory,
     segment::SegmentFiles,
+    storage::Backend,
     sync::{
         Mutex, MutexGuard,
         atomic::{

@@ -3,8 +3,9 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use crate::{
-    Backend, Offset,
+    Offset,
     segment::{Segment, SegmentFiles},
+    storage::Backend,
     sync::{
         Mutex,
         atomic::{

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Truncator;
 use crate::{
-    Access, Backend, BackendFile, Offset, Result,
+    Offset, Result,
     error::BoxedError,
     file_names::store_name,
     format::ENTRY_BYTES,
@@ -13,6 +13,7 @@ use crate::{
         writer::WriterState,
     },
     segment::CutCopy,
+    storage::{Access, Backend, BackendFile},
 };
 
 /// The space for the small files of a cut, and for rounding each file up to whole blocks.

@@ -4,7 +4,7 @@
 use std::io::ErrorKind::{InvalidInput, NotFound, PermissionDenied};
 
 use super::{Writer, WriterState};
-use crate::{Backend, Error, Offset, Result, error::BoxedError};
+use crate::{Error, Offset, Result, error::BoxedError, storage::Backend};
 
 /// How many records are searched at once, so that a log without timestamps opens quickly too.
 const RECORDS_READ_MAX: u64 = 64;

@@ -29,7 +29,7 @@ pub(crate) use self::{
 pub use self::{standard_streams::off_standard_streams, sync::all as sync_all};
 pub(crate) use super::list_files as list;
 use super::{Amount, Space, file_metadata, metadata, symlink_metadata, uninterrupted};
-use crate::{Access, Limitation};
+use crate::storage::{Access, Limitation};
 
 /// Whether a file or its directory can be renamed, replaced and removed while the file is open.
 pub const MOVES_OPEN_FILES: bool = true;

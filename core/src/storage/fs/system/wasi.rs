@@ -11,9 +11,9 @@ use std::{
 use rustix::io::Errno;
 
 use crate::{
-    Access, Limitation,
     file_names::{index_base, index_name, store_base, store_name},
     memory,
+    storage::{Access, Limitation},
 };
 
 /// The directories that this instance has open for writing.

@@ -39,7 +39,11 @@ pub(crate) use self::{
 };
 pub(crate) use super::list_files as list;
 use super::{Amount, LOCK_FILE, Space};
-use crate::{Access, FsBackend, Limitation, error::held, file_names::is_garbage};
+use crate::{
+    error::held,
+    file_names::is_garbage,
+    storage::{Access, FsBackend, Limitation},
+};
 
 /// Whether a file or its directory can be renamed, replaced and removed while the file is open.
 pub const MOVES_OPEN_FILES: bool = false;

@@ -6,7 +6,7 @@ use axum::{
     body::{Body, to_bytes},
     http::{HeaderMap, Request},
 };
-use proglog::{AppendOptions, NewRecord, Offset, Options, Sequencer};
+use proglog::{AppendOptions, NewRecord, Offset, Options, embed::Sequencer};
 use serde_json::Value;
 use tokio::time::timeout;
 

@@ -1,7 +1,10 @@
 //! Splits the frames of another log into batches.
 
 use axum::body::Bytes;
-use proglog::{Damaged, Frame, Frames, Offset, Record};
+use proglog::{
+    Damaged, Offset, Record,
+    format::{Frame, Frames},
+};
 
 use crate::{Outcome, ServerError, limits::budget::RECORDS_MAX};
 

@@ -6,7 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use proglog::{DirectoryLock, FsBackend, JournalOwner};
+use proglog::{
+    embed::JournalOwner,
+    storage::{DirectoryLock, FsBackend},
+};
 
 use super::{
     CARRIED_FILE, WANTED_FILE,

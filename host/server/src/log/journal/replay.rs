@@ -8,8 +8,8 @@ use std::{
 };
 
 use proglog::{
-    FsBackend,
     format::{STORE_SUFFIX, base_in_name},
+    storage::FsBackend,
 };
 use proglog_engine::numbers::StreamId;
 

@@ -2,7 +2,10 @@
 
 use std::{ops::Range, sync::Arc};
 
-use proglog::{Extension, LogEnd, Offset, Record};
+use proglog::{
+    Offset, Record,
+    embed::{Extension, LogEnd},
+};
 
 use super::{Entries, Membership};
 use crate::{

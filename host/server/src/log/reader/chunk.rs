@@ -2,7 +2,10 @@
 
 use std::ops::Range;
 
-use proglog::{Frame, Frames, Gap, Offset, Record};
+use proglog::{
+    Gap, Offset, Record,
+    format::{Frame, Frames},
+};
 use proglog_engine::scan::damaged;
 
 use super::{

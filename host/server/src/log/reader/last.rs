@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use proglog::{Frames, Offset, Record};
+use proglog::{Offset, Record, format::Frames};
 
 use super::{Read, Reader, Scope};
 use crate::{

@@ -3,7 +3,7 @@
 
 use std::num::NonZero;
 
-use proglog::{Frame, Offset};
+use proglog::{Offset, format::Frame};
 use proglog_engine::{catalog::EndParts, numbers::FilesVersion};
 
 use super::{Checkpoint, FILE, VERSION, fingerprint_before};

@@ -9,8 +9,8 @@ use std::{
 use percent_encoding::percent_decode_str;
 use proglog::{
     Offset,
+    embed::system::entry_path,
     format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name},
-    system::entry_path,
 };
 use proglog_engine::home::STREAMS;
 

@@ -1,6 +1,6 @@
 //! Creations, deletions and checkpoints of streams that are in the journal.
 
-use proglog::Fault;
+use proglog::testing::Fault;
 
 use super::{A, B, ERROR, at_each_operation, text_call};
 use crate::{

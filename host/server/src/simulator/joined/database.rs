@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use proglog::{Frame, Offset};
+use proglog::{Offset, format::Frame};
 use proglog_engine::{
     catalog::Keys,
     joined::Edition,

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use proglog::Frame;
+use proglog::format::Frame;
 
 use super::{
     database::{Row, Rows},

@@ -11,8 +11,12 @@ use std::{
 };
 
 use proglog::{
-    AppendOptions, Compacted, Compaction, Durability, Frame, Frames, GapCause, Location, NewRecord,
-    Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary, Sequencer,
+    AppendOptions, Durability, GapCause, NewRecord, Offset, Options, ProducerLast, Record,
+    Retention,
+    embed::Sequencer,
+    format::{Frame, Frames},
+    maintain::{Compacted, Compaction},
+    report::{Location, Report, SegmentSummary},
 };
 use proglog_engine::{
     Subscription,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use proglog::{Frame, Offset};
+use proglog::{Offset, format::Frame};
 use proglog_engine::joined::{Mark, is_lost_race, lost_race};
 
 use super::database::{Bug, Connection, Database, Row, missing, unavailable};

@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use proglog::{JournalOwner, Options};
+use proglog::{Options, embed::JournalOwner};
 use proglog_engine::{
     home::{DiskSpace, STREAMS},
     numbers::StreamId,
@@ -58,7 +58,7 @@ impl Home {
     pub fn directory(kind: EngineKind, path: impl Into<PathBuf>) -> Self {
         Self::on_disk(
             Arc::new(FileSystem(kind)),
-            proglog::FsBackend::anchored(&path.into()),
+            proglog::storage::FsBackend::anchored(&path.into()),
         )
     }
 
@@ -304,7 +304,10 @@ impl HomeBackend for Directory {
     }
 
     fn stream(&self, name: &str) -> Arc<dyn HomeBackend> {
-        self.at(proglog::system::entry_path(&self.path.join(STREAMS), name))
+        self.at(proglog::embed::system::entry_path(
+            &self.path.join(STREAMS),
+            name,
+        ))
     }
 
     fn streams(&self) -> Result<Vec<Arc<dyn HomeBackend>>> {

@@ -9,7 +9,9 @@ use std::{
 };
 
 use proglog::{
-    DirectoryLock, FsBackend, FsFile, JournalOwner, LogEnd, Offset, Options, Unfinished, system,
+    Offset, Options,
+    embed::{JournalOwner, LogEnd, Unfinished, system},
+    storage::{DirectoryLock, FsBackend, FsFile},
 };
 pub(crate) use proglog_engine::failed;
 use proglog_engine::{

@@ -1,6 +1,6 @@
 //! The marker files for which a home is refused: that of an unfinished copy (see [`CopyOwner`]), and that of a newer format.
 
-use proglog::{CopyOwner, FsBackend};
+use proglog::{embed::CopyOwner, storage::FsBackend};
 
 use super::Home;
 use crate::{Error, ErrorKind, Result};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use proglog::{FsBackend, Options};
+use proglog::{Options, storage::FsBackend};
 use proglog_engine::{
     native::{self, NativeLog},
     outage::OutageReporter,

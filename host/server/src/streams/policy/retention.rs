@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use proglog::{Offset, Retention, SegmentSummary};
+use proglog::{Offset, Retention, report::SegmentSummary};
 use serde::Serialize;
 
 use super::clustered::as_race;

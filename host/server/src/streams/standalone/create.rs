@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, atomic::Ordering::SeqCst},
 };
 
-use proglog::{LogEnd, Offset};
+use proglog::{Offset, embed::LogEnd};
 use proglog_engine::numbers::{Life, Revision, Rewrite};
 use tokio::sync::Semaphore;
 

@@ -1,6 +1,6 @@
 //! Writes a new stream's log without opening it, as the journal's checkpoint does.
 
-use proglog::{Durability, LogEnd, Offset};
+use proglog::{Durability, Offset, embed::LogEnd};
 
 use super::Standalone;
 use crate::{

@@ -19,7 +19,7 @@ use std::{
 };
 
 use percent_encoding::percent_decode_str;
-use proglog::{CopyOwner, FsBackend};
+use proglog::{embed::CopyOwner, storage::FsBackend};
 use proglog_engine::home::STREAMS;
 
 use self::staging::Staging;

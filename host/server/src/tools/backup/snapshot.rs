@@ -15,7 +15,10 @@ use std::{
     sync::Arc,
 };
 
-use proglog::{CopyOwner, Offset, Options, Unfinished};
+use proglog::{
+    Offset, Options,
+    embed::{CopyOwner, Unfinished},
+};
 
 pub use self::capture::CopiedStreams;
 use self::{capture::Capture, room::Room, times::Times};

@@ -4,7 +4,10 @@
 use std::sync::{Arc, atomic::Ordering::SeqCst};
 
 use percent_encoding::utf8_percent_encode;
-use proglog::{Compacted, Compaction, Offset, Options};
+use proglog::{
+    Offset, Options,
+    maintain::{Compacted, Compaction},
+};
 use proglog_engine::{
     home::STREAMS,
     remote::{ESCAPED, ListedStream, Listing, StreamPage, StreamSettings},

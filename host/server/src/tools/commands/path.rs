@@ -5,7 +5,7 @@ use std::{
     path::{self, Component, Path, PathBuf, is_separator},
 };
 
-use proglog::FsBackend;
+use proglog::storage::FsBackend;
 use proglog_engine::remote::StreamSettings;
 
 use super::{

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use proglog::{LogEnd, Offset, Options};
+use proglog::{Offset, Options, embed::LogEnd};
 use proglog_engine::{home::DiskSpace, outage::OutageReporter};
 
 use crate::{

@@ -8,7 +8,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use proglog::{Backend, Log, MemoryBackend};
+use proglog::{
+    Log,
+    storage::{Backend, MemoryBackend},
+};
 use proglog_engine::{home::STREAMS, numbers::StreamId};
 
 use super::{ChangedFiles, GoOn, LazyLog, Mirrored, Pair, unless_removed};

@@ -2,7 +2,7 @@
 //!
 //! A truncation goes unnoticed if all of its offsets were reused and removed again between two runs. The copy then keeps the old records.
 
-use proglog::{Frames, Offset};
+use proglog::{Offset, format::Frames};
 
 use super::{
     OTHER_STREAM, Pair, stored_id,

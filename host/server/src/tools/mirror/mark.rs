@@ -1,6 +1,6 @@
 //! Marks a mirror's copy as unfinished while it cannot take the place of the original.
 
-use proglog::CopyOwner;
+use proglog::embed::CopyOwner;
 
 use crate::{Home, Result};
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use proglog::{GapCause, Offset, SegmentSummary};
+use proglog::{GapCause, Offset, report::SegmentSummary};
 use serde::Deserialize;
 
 use super::{ChangedFiles, LiveKeys, Pair, modified, warnings::UNREDACTED};

@@ -106,7 +106,7 @@ fn is_transient(failure: &Failure) -> bool {
 /// Returns how many followed files may stay open.
 fn descriptors() -> usize {
     system::set_file_limit(None);
-    let limit = proglog::system::descriptor_limit();
+    let limit = proglog::embed::system::descriptor_limit();
     // Leave some file descriptors for the log. A followed file needs two during a rotation.
     let files = limit.unwrap_or(u64::MAX).saturating_sub(64) / 3;
     usize::try_from(files).unwrap_or(usize::MAX).min(16_384)

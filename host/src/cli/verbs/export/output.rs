@@ -71,14 +71,14 @@ impl<'a> Output<'a> {
             return Ok(());
         };
         let unsynced = |error| Failure::io("sync", path, &error);
-        proglog::system::sync_all(self.writer.get_ref()).map_err(unsynced)?;
+        proglog::embed::system::sync_all(self.writer.get_ref()).map_err(unsynced)?;
         unfinished
             .persist_noclobber(path)
             .map_err(|it| match it.error.kind() {
                 io::ErrorKind::AlreadyExists => exists(path),
                 _ => Failure::io("create", path, &it.error),
             })?;
-        match proglog::system::sync_directory(directory_of(path)) {
+        match proglog::embed::system::sync_directory(directory_of(path)) {
             // The directory may be writable but not readable.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
             synced => synced.map_err(unsynced),

@@ -18,7 +18,7 @@ pub(super) fn default_memory() -> u64 {
     let limit = group_limit(&groups, Path::new("/sys/fs/cgroup"));
     let limit = limit
         .unwrap_or(u64::MAX)
-        .min(proglog::system::address_bytes() / 4);
+        .min(proglog::embed::system::address_bytes() / 4);
     (limit / 2).clamp(BYTES_MIN, BYTES_DEFAULT)
 }
 

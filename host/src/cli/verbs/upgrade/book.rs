@@ -11,8 +11,10 @@ use std::{
 
 use bytes::Bytes;
 use proglog::{
-    Access, Backend, FsBackend, FsFile, IndexState, Log, Offset, Options, Record, Report,
+    Log, Offset, Options, Record,
     format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name},
+    report::{IndexState, Report},
+    storage::{Access, Backend, FsBackend, FsFile},
 };
 use proglog_engine::native::files_to_read;
 use proglog_host::ErrorKind;

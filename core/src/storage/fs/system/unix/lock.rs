@@ -18,7 +18,7 @@ use super::{
 /// How many milliseconds a writer waits for readers that are testing the lock.
 const TESTED_MS_MAX: u32 = 1000;
 
-/// See [`DirectoryLock`](crate::DirectoryLock).
+/// See [`DirectoryLock`](crate::storage::DirectoryLock).
 #[derive(Debug)]
 pub(crate) struct Lock {
     directory: File,

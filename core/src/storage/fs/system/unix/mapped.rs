@@ -9,7 +9,7 @@ use std::{
 use memmap2::{MmapOptions, MmapRaw};
 
 use super::locality;
-use crate::{Tail, Views, storage::tail::Region, system::AddressShare};
+use crate::storage::{Tail, Views, fs::system::AddressShare, tail::Region};
 
 /// With this many maps, no more files are mapped for reading. Linux allows a process 65,530 maps, and threads and the
 /// allocator need some too. Further files are read by system calls.

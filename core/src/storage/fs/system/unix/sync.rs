@@ -8,7 +8,7 @@ use std::{
 
 use rustix::io::Errno;
 
-use crate::Limitation;
+use crate::storage::Limitation;
 
 /// Syncs a file's bytes and its length.
 pub(crate) fn data(file: &File) -> io::Result<()> {

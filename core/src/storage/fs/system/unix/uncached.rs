@@ -44,7 +44,7 @@ pub(crate) fn read_at(file: &File, buffer: &mut [u8], position: u64) -> Option<u
     Some(bytes)
 }
 
-/// See [`BackendFile::sync_and_compare`](crate::BackendFile::sync_and_compare).
+/// See [`BackendFile::sync_and_compare`](crate::storage::BackendFile::sync_and_compare).
 ///
 /// Many file systems accept `O_DIRECT` and still serve the cache, so only known ones are trusted. These exclude
 /// overlayfs, which hides the file system below it. A difference counts on all of them.

@@ -17,7 +17,7 @@ use super::{HELD, LOCK_FILE, checked, is_among};
 /// The upper 32 bits of the locked byte's position.
 const POSITION_HIGH: u32 = 1 << 30;
 
-/// See [`DirectoryLock`](crate::DirectoryLock).
+/// See [`DirectoryLock`](crate::storage::DirectoryLock).
 #[derive(Debug)]
 pub(crate) struct Lock(File);
 

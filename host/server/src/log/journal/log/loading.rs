@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use proglog::{Log, MemoryBackend, Offset, Options};
+use proglog::{Log, Offset, Options, storage::MemoryBackend};
 
 use super::JournaledLog;
 use crate::{

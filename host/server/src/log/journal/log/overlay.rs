@@ -3,9 +3,10 @@
 use std::ops::Range;
 
 use proglog::{
-    AppendOptions, Frames, GapCause, Location, Log, MemoryBackend, NewRecord, Offset, Options,
-    Record, Report, Retention, SegmentSummary,
-    format::{STORE_SUFFIX, base_in_name},
+    AppendOptions, GapCause, Log, NewRecord, Offset, Options, Record, Retention,
+    format::{Frames, STORE_SUFFIX, base_in_name},
+    report::{Location, Report, SegmentSummary},
+    storage::MemoryBackend,
 };
 use proglog_engine::{Subscription, forward};
 

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use proglog::LogEnd;
+use proglog::embed::LogEnd;
 use proglog_engine::home::CONFIG_FILE;
 
 use super::JournaledLog;

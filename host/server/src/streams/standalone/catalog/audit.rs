@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use percent_encoding::percent_decode_str;
-use proglog::{Clock, JournalOwner};
+use proglog::{Clock, embed::JournalOwner};
 use proglog_engine::numbers::StreamId;
 
 use super::{

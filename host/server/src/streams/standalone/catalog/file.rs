@@ -11,7 +11,11 @@ use std::{
     time::Duration,
 };
 
-use proglog::{AppendOptions, Clock, Frame, Frames, NewRecord, Offset, Options, Sequencer};
+use proglog::{
+    AppendOptions, Clock, NewRecord, Offset, Options,
+    embed::Sequencer,
+    format::{Frame, Frames},
+};
 use proglog_engine::{
     catalog::End,
     numbers::{Life, Revision, StreamId},

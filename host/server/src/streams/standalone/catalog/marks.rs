@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use proglog::system::entry_path;
+use proglog::embed::system::entry_path;
 use proglog_engine::home::STREAMS;
 
 use super::{CatalogLoader, FILE, Inventory, Stage};

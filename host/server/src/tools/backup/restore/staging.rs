@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use proglog::{
+use proglog::embed::{
     CopyOwner,
     system::{MOVES_OPEN_FILES, current_path, entry_path, open_for_metadata, sync_data},
 };
@@ -134,7 +134,7 @@ impl Staging {
         let lock = lock.map_or_else(|| lock_server(server), Ok)?;
         remove_unpacked(server)?;
         let mut staging = Self {
-            path: proglog::FsBackend::anchored(server).join(DIRECTORY),
+            path: proglog::storage::FsBackend::anchored(server).join(DIRECTORY),
             elsewhere: None,
             sync: None,
             _server_lock: lock,
@@ -173,7 +173,7 @@ impl Staging {
     ) -> Result<()> {
         let shared = SharedStores::default();
         let copy_files = |log: &str, from: &Path, to: &Path| {
-            proglog::FsBackend::create_directories(to)?;
+            proglog::storage::FsBackend::create_directories(to)?;
             let mut names = DISK.names(from)?;
             names.retain(|it| is_restored(it) || it == manifest::FILE);
             names.retain(|it| !outdated.contains(&path_in(log, it)));

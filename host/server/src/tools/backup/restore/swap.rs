@@ -18,7 +18,7 @@ use std::{
     path::Path,
 };
 
-use proglog::{Options, format::STORE_SUFFIX, system::entry_path};
+use proglog::{Options, embed::system::entry_path, format::STORE_SUFFIX};
 use proglog_engine::home::STREAMS;
 
 use super::{
@@ -145,7 +145,9 @@ fn now_ms() -> u64 {
 /// Gives the streams their newest records, so that they are kept whole. Gives up only what cannot be read.
 fn empty_journal(server: &Home) -> Result<()> {
     let (disk, path) = place(server)?;
-    let journal = path.join(STREAMS).join(proglog::JournalOwner::DIRECTORY);
+    let journal = path
+        .join(STREAMS)
+        .join(proglog::embed::JournalOwner::DIRECTORY);
     if disk.identity(&journal).is_none() {
         return Ok(());
     }

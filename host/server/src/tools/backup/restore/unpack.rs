@@ -9,8 +9,8 @@ use std::{
 };
 
 use proglog::{
-    FsBackend,
-    system::{MOVES_OPEN_FILES, entry_path},
+    embed::system::{MOVES_OPEN_FILES, entry_path},
+    storage::FsBackend,
 };
 use proglog_engine::home::{CONFIG_FILE, STREAMS};
 use tar::{Archive, Entry, EntryType};

@@ -59,7 +59,7 @@ impl Capture {
 
     /// Waits until the directory's own log has all acknowledged records. The copy of a snapshot inherits its losses.
     pub(super) fn begin(from: &Path) -> Result<Self> {
-        proglog::FsBackend::check_format(from)?;
+        proglog::storage::FsBackend::check_format(from)?;
         check_server(from)?;
         wait_for_stream(from)?;
         let mut capture = Self::new(Source::at(from));

@@ -14,7 +14,7 @@ use std::{
 
 use proglog::{
     Offset,
-    system::{entry_path, open_for_metadata},
+    embed::system::{entry_path, open_for_metadata},
 };
 use proglog_engine::home::STREAMS;
 

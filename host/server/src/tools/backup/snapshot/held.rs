@@ -6,9 +6,10 @@
 use std::{collections::BTreeMap, fs, io, path::Path, thread, time::Duration};
 
 use proglog::{
-    Access, Backend, BackendFile, FsBackend, FsFile, Offset, Options,
+    Offset, Options,
+    embed::system::{current_names, current_path},
     format::{ENTRY_BYTES, STORE_SUFFIX, base_in_name},
-    system::{current_names, current_path},
+    storage::{Access, Backend, BackendFile, FsBackend, FsFile},
 };
 use proglog_engine::native::{files_to_read, open_to_read};
 
@@ -238,7 +239,7 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 mod tests {
     use std::cell::Cell;
 
-    use proglog::{Compaction, Log, NewRecord};
+    use proglog::{Log, NewRecord, maintain::Compaction};
 
     use super::*;
 

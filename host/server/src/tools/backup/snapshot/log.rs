@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use proglog::{FsBackend, Offset};
+use proglog::{Offset, storage::FsBackend};
 use serde::de::IgnoredAny;
 
 use super::times::Times;

@@ -27,7 +27,7 @@ impl Room {
     /// Returns `None` unless `from` is a server's directory or a stream in one, and `to` is on that server's disk.
     pub(super) fn beside(from: &Home, to: &Home) -> Option<Self> {
         let (disk, path) = (from.disk.clone()?, from.backend.path()?);
-        let path = &*proglog::FsBackend::anchored(path);
+        let path = &*proglog::storage::FsBackend::anchored(path);
         // A path such as `.` does not show that it is a stream's.
         let real = path.canonicalize().unwrap_or_default();
         let mut parents = [path, &real].into_iter().filter_map(Path::parent);
@@ -65,7 +65,7 @@ impl Room {
 
 /// Returns whether files of `log` can be hard-linked into `directory`. Two mounts of one disk cannot.
 pub(crate) fn can_link(disk: &dyn Disk, log: &Path, directory: &Path) -> bool {
-    if !proglog::system::MOVES_OPEN_FILES {
+    if !proglog::embed::system::MOVES_OPEN_FILES {
         return false;
     }
     // Leave the stores alone: a writer stops appending to one that has a second name.
