@@ -109,6 +109,8 @@ lint: setup-rust ## run Ruff on the Python code, and Clippy for wasm, macOS and 
 		echo "==> Clippy for $$target" && \
 		cargo clippy $(GUEST) --target "$$target" -- -D warnings || exit; \
 	done
+	@echo '==> Clippy for the library without `internals`'
+	@cargo clippy --package proglog -- -D warnings
 	@.ci/elsewhere
 
 types: setup-node ## check the JavaScript with tsc and ESLint

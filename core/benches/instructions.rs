@@ -12,8 +12,7 @@
 use std::{env, hint::black_box, path::Path, process::ExitCode};
 
 use proglog::{
-    Clock, Durability, Log, NewRecord, Offset, Options, Result, Verify,
-    embed::Drafts,
+    Clock, Drafts, Durability, Log, NewRecord, Offset, Options, Result, Verify,
     storage::{FileAccess, FsBackend},
 };
 

@@ -29,7 +29,6 @@ pub(crate) fn is_snapshot(names: &[String]) -> bool {
 
 /// Returns whether a file that begins with these bytes may be an index: it is empty, or begins with relative offset 0.
 /// Without a store beside it, any other file with an index's name belongs to another program.
-#[doc(hidden)]
 #[must_use]
 pub fn may_be_index(start: &[u8]) -> bool {
     start.iter().take(size_of::<u32>()).all(|&byte| byte == 0)

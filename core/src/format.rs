@@ -13,6 +13,4 @@ pub use self::{
     entry::{ENTRY_BYTES, decode_entry},
     record::{Frame, Frames},
 };
-#[doc(hidden)]
-pub use crate::file_names::may_be_index;
 pub use crate::file_names::{FORMAT_FILE, INDEX_SUFFIX, STORE_SUFFIX, base_in_name};

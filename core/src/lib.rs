@@ -104,6 +104,30 @@
 //!   [open segment](Options::open_segments_max()), or 16.5 MiB per log by default. The one exception is
 //!   [the risk of mapped files](storage::FileAccess::Mapped).
 
+#![cfg_attr(
+    not(feature = "internals"),
+    allow(
+        dead_code,
+        unreachable_pub,
+        unused_imports,
+        reason = "`embed` exports these items; the workspace is linted with that feature"
+    )
+)]
+
+/// Declares a method that the core calls, and that is public only with the feature `internals`.
+macro_rules! internal {
+    ($(#[$attribute:meta])* pub $($method:tt)*) => {
+        #[cfg(feature = "internals")]
+        #[doc(hidden)]
+        $(#[$attribute])*
+        pub $($method)*
+
+        #[cfg(not(feature = "internals"))]
+        $(#[$attribute])*
+        pub(crate) $($method)*
+    };
+}
+
 mod error;
 mod file_names;
 mod gap;
@@ -141,33 +165,31 @@ pub mod testing {
     pub use crate::storage::fault::{Fault, FaultBackend, FaultFile, PowerCuts};
 }
 
-/// Parts for building a server or a WebAssembly host around logs. Other programs do not need them.
+/// Parts for proglog's own server and WebAssembly hosts. They may change in any release.
+#[cfg(feature = "internals")]
+#[doc(hidden)]
 pub mod embed {
-    #[cfg(not(target_family = "wasm"))]
-    #[doc(hidden)]
-    pub use crate::log::{
-        AppendQueue, AppendTarget, Postponed, Subscribers, TimedWake, Waiting, retention_interval,
-        wait_for_journal,
-    };
-    #[doc(hidden)]
-    pub use crate::log::{
-        CommitBatching, ExternalSync, HistorySource, ReadHistory, ScanTruncation,
-    };
     /// The checks that keep a wasm module from trapping for lack of memory.
-    #[doc(hidden)]
     pub mod memory {
         pub use crate::memory::{OutOfMemory, require, require_lasting, reserve};
     }
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     pub use crate::storage::fs::JournalOwner;
-    #[cfg(not(target_family = "wasm"))]
-    #[doc(hidden)]
-    pub use crate::storage::fs::system;
-    #[cfg(not(target_family = "wasm"))]
-    pub use crate::{log::Unfinished, storage::fs::CopyOwner};
     pub use crate::{
-        log::{AgeClock, LastBatches, Sequencer},
-        segment::{Drafts, Extension, LogEnd},
+        file_names::may_be_index,
+        log::{
+            AgeClock, CommitBatching, ExternalSync, HistorySource, LastBatches, ReadHistory,
+            ScanTruncation, Sequencer,
+        },
+        segment::{Extension, LogEnd},
+    };
+    #[cfg(not(target_family = "wasm"))]
+    pub use crate::{
+        log::{
+            AppendQueue, AppendTarget, Postponed, Subscribers, TimedWake, Unfinished, Waiting,
+            retention_interval, wait_for_journal,
+        },
+        storage::fs::{CopyOwner, system},
     };
 }
 
@@ -182,5 +204,5 @@ pub use log::SubscriptionStream;
 pub use log::{Log, Next, Scan, Subscription};
 pub use offset::Offset;
 pub use options::{AppendOptions, Clock, Durability, Options, Retention, Verify};
-pub use segment::Segment;
+pub use segment::{Drafts, Segment};
 pub use store::Store;

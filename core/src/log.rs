@@ -26,6 +26,7 @@ mod maintain;
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 mod ship;
 
+#[cfg(feature = "internals")]
 mod external_sync;
 mod frames;
 #[allow(clippy::missing_errors_doc, reason = "they are those of the source")]

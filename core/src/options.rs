@@ -130,14 +130,15 @@ impl Options {
         self
     }
 
-    /// Makes a read-only log show what its files hold: records that are not synced too, and without a wait for a
-    /// server's journal. For proglog's own programs, which wait for the journal themselves.
-    #[doc(hidden)]
-    #[must_use]
-    #[allow(clippy::wrong_self_convention, reason = "a builder method")]
-    pub fn as_stored(mut self) -> Self {
-        self.ignores_journal = true;
-        self.durability(Durability::Written)
+    internal! {
+        /// Makes a read-only log show what its files hold: records that are not synced too, and without a wait for a
+        /// server's journal. For proglog's own programs, which wait for the journal themselves.
+        #[must_use]
+        #[allow(clippy::wrong_self_convention, reason = "a builder method")]
+        pub fn as_stored(mut self) -> Self {
+            self.ignores_journal = true;
+            self.durability(Durability::Written)
+        }
     }
 
     /// Sets how many sealed segments stay open for later reads. The default is 32. Lower it to save file descriptors in
@@ -186,14 +187,15 @@ impl Options {
         self
     }
 
-    /// Returns the segment size that replaces the default one, if retention's size limit is too small for that.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn reduced_segment_bytes(&self) -> Option<u64> {
-        let is_default = self.segment_bytes_max == SEGMENT_BYTES_DEFAULT;
-        let limit =
-            (self.retention.bytes_max).filter(|&it| is_default && it < SEGMENT_BYTES_DEFAULT)?;
-        Some((limit / 8).max(4 << 10))
+    internal! {
+        /// Returns the segment size that replaces the default one, if retention's size limit is too small for that.
+        #[must_use]
+        pub fn reduced_segment_bytes(&self) -> Option<u64> {
+            let is_default = self.segment_bytes_max == SEGMENT_BYTES_DEFAULT;
+            let limit =
+                (self.retention.bytes_max).filter(|&it| is_default && it < SEGMENT_BYTES_DEFAULT)?;
+            Some((limit / 8).max(4 << 10))
+        }
     }
 
     pub(crate) fn index_entries_max(&self) -> u64 {
@@ -360,25 +362,26 @@ impl Retention {
         self
     }
 
-    /// Returns how many of the newest segments stay under a size limit, given the sizes of their stores, the newest first.
-    /// Set `spares_large` if [the segments were reduced](Options::reduced_segment_bytes) for this limit.
-    #[doc(hidden)]
-    pub fn segments_kept<E>(
-        limit: u64,
-        spares_large: bool,
-        store_bytes: impl Iterator<Item = Result<u64, E>>,
-    ) -> Result<usize, E> {
-        let (mut count, mut total) = (0, 0_u64);
-        for bytes in store_bytes {
-            let bytes = bytes?;
-            let is_spared = count == 0 || spares_large && total < limit && bytes > limit / 4;
-            total = total.saturating_add(bytes);
-            if total > limit && !is_spared {
-                break;
+    internal! {
+        /// Returns how many of the newest segments stay under a size limit, given the sizes of their stores, the newest first.
+        /// Set `spares_large` if [the segments were reduced](Options::reduced_segment_bytes) for this limit.
+        pub fn segments_kept<E>(
+            limit: u64,
+            spares_large: bool,
+            store_bytes: impl Iterator<Item = Result<u64, E>>,
+        ) -> Result<usize, E> {
+            let (mut count, mut total) = (0, 0_u64);
+            for bytes in store_bytes {
+                let bytes = bytes?;
+                let is_spared = count == 0 || spares_large && total < limit && bytes > limit / 4;
+                total = total.saturating_add(bytes);
+                if total > limit && !is_spared {
+                    break;
+                }
+                count += 1;
             }
-            count += 1;
+            Ok(count)
         }
-        Ok(count)
     }
 
     pub(crate) fn is_unlimited(&self) -> bool {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use proglog::{Header, NewRecord, Offset, Record, embed::Drafts, format::Frames};
+use proglog::{Drafts, Header, NewRecord, Offset, Record, format::Frames};
 use proglog_wasm::{Failure, Input, Memory, Session, abi};
 
 use crate::input::{SEAL, join, options, sample_frames, sealed, split};

@@ -9,10 +9,10 @@ mod tests;
 use std::{fmt::Display, io, time::Duration};
 
 use proglog::{
-    AppendOptions, Clock, Durability, Error, Gap, GapCause, Log, NewRecord, Offset, Options,
-    Record, Retention,
+    AppendOptions, Clock, Drafts, Durability, Error, Gap, GapCause, Log, NewRecord, Offset,
+    Options, Record, Retention,
     embed::{
-        Drafts, ExternalSync,
+        ExternalSync,
         memory::{self, OutOfMemory},
     },
     format::Frames,
@@ -284,7 +284,7 @@ impl<S: Storage> Session<S> {
         result(open.log.append_batch_with(records, options)?.start)
     }
 
-    /// Atomically appends the [drafts](proglog::embed::Drafts) in a buffer from `alloc`, and returns the offset of the first.
+    /// Atomically appends the [drafts](proglog::Drafts) in a buffer from `alloc`, and returns the offset of the first.
     /// For `promise` and `expected` see [`Promise`] and [`Expected`].
     ///
     /// # Errors

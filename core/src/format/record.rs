@@ -280,7 +280,6 @@ impl<F: AsRef<[u8]>> Record<F> {
 
     /// Returns the latest timestamp in the log up to this record, or `None` if this record has no timestamp. This time
     /// never decreases from one record to the next, so it may be that of a removed record.
-    /// [`Sequencer::encode`](crate::embed::Sequencer::encode) needs it.
     #[must_use]
     pub fn latest_ms(&self) -> Option<u64> {
         some_time(self.layout.latest_ms)
@@ -419,6 +418,7 @@ impl<'a> Record<&'a [u8]> {
 
     /// Takes the next record from frames whose checksums were verified, like the iterator of [`Frames`]. `at` is the
     /// position in `bytes`, which this advances. Only the sandbox uses this.
+    #[cfg(feature = "internals")]
     #[doc(hidden)]
     #[inline(always)]
     pub fn next_in(bytes: &'a [u8], at: &mut usize) -> Option<Result<Self, Damaged>> {
@@ -441,6 +441,7 @@ impl<'a> Record<&'a [u8]> {
     }
 
     /// Returns the record as a slice of `bytes`, from which it must have been read. Only the sandbox uses this.
+    #[cfg(feature = "internals")]
     #[doc(hidden)]
     #[inline]
     #[must_use]

@@ -133,7 +133,7 @@ impl<B: Backend> Log<B> {
         Ok(self.shared.appender.skip_to(next, cause)?)
     }
 
-    /// Appends the records that [`Drafts`](crate::embed::Drafts) wrote into `drafts`, like [`Log::append_batch_with`].
+    /// Appends the records that [`Drafts`](crate::Drafts) wrote into `drafts`, like [`Log::append_batch_with`].
     ///
     /// # Errors
     ///
@@ -144,7 +144,7 @@ impl<B: Backend> Log<B> {
     /// ```
     /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
-    /// use proglog::{AppendOptions, NewRecord, embed::Drafts};
+    /// use proglog::{AppendOptions, Drafts, NewRecord};
     /// let records = [NewRecord::new("a"), NewRecord::new("b").key("k")];
     /// let drafts = Drafts::new(&records, log.next_offset(), &Options::new())?;
     /// let mut bytes = vec![0; drafts.bytes() as usize];
@@ -163,7 +163,7 @@ impl<B: Backend> Log<B> {
         self.append_batch_with(drafts.iter().map(Draft::record), options)
     }
 
-    /// Appends [`Drafts`](crate::embed::Drafts) unchanged, provided that the log would encode their records
+    /// Appends [`Drafts`](crate::Drafts) unchanged, provided that the log would encode their records
     /// identically. For a large batch this is faster than [`Log::append_drafts`], which copies and re-encodes them.
     ///
     /// Appends nothing and returns `None` if the drafts are empty, were encoded for another offset, do not match the
@@ -180,7 +180,7 @@ impl<B: Backend> Log<B> {
     /// ```
     /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
-    /// use proglog::{Durability, NewRecord, embed::Drafts};
+    /// use proglog::{Drafts, Durability, NewRecord};
     /// let records = [NewRecord::new("a"), NewRecord::new("b")];
     /// let drafts = Drafts::new(&records, Offset(0), &Options::new())?;
     /// let mut bytes = vec![0; drafts.bytes() as usize];
@@ -235,6 +235,7 @@ impl<B: Backend> Log<B> {
 
     /// Loads the producers from the log, so that the first append with a producer does not have to. Incremental, for
     /// wasm: each poll runs one step.
+    #[cfg(feature = "internals")]
     #[doc(hidden)]
     pub async fn find_producers_in_steps(&self) -> Result<(), Error> {
         self.shared.status.check_owner()?;

@@ -28,6 +28,7 @@ impl<B: Backend> Log<B> {
     }
 
     /// Returns the length of [`Log::segments`], so that a wasm module can check that it has memory for them.
+    #[cfg(feature = "internals")]
     #[doc(hidden)]
     #[must_use]
     pub fn segment_count(&self) -> usize {
@@ -109,6 +110,7 @@ impl<B: Backend> Log<B> {
     }
 
     /// Like [`Log::recovery_report`], without a copy, for which a wasm module may have no memory.
+    #[cfg(feature = "internals")]
     #[doc(hidden)]
     #[must_use]
     pub fn recovery_report_ref(&self) -> &Report {

@@ -230,6 +230,7 @@ impl<B: Backend> Log<B> {
     }
 
     /// Removes the files of a closed log like [`Log::remove`], without reading them. Only the sandbox uses this.
+    #[cfg(feature = "internals")]
     #[doc(hidden)]
     pub fn remove_on(backend: &B) -> Result<()> {
         Ok(remove_log(backend, Listing::now(backend)?.bases())?)

@@ -139,6 +139,7 @@ impl<B: Backend> Log<B> {
     }
 
     /// Returns how often a read-only log has found its last store replaced, as every truncation, reset and restore does.
+    #[cfg(feature = "internals")]
     #[doc(hidden)]
     #[must_use]
     pub fn replacements(&self) -> u64 {

@@ -156,21 +156,22 @@ impl<B: Backend> Log<B> {
         subscription
     }
 
-    /// Continues a subscription of the log that this one replaces after a failure. The caller compares the two logs, so
-    /// this waits if `from` is past the end.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn resubscribe(&self, from: Offset) -> Subscription<B> {
-        Subscription {
-            shared: Arc::clone(&self.shared),
-            next: from,
-            chunk: None,
-            truncation: self.shared.status.watch_truncations(),
-            history: None,
-            has_failed_start: false,
-            ended: false,
-            #[cfg(not(target_family = "wasm"))]
-            pace: Pace::default(),
+    internal! {
+        /// Continues a subscription of the log that this one replaces after a failure. The caller compares the two logs, so
+        /// this waits if `from` is past the end.
+        #[must_use]
+        pub fn resubscribe(&self, from: Offset) -> Subscription<B> {
+            Subscription {
+                shared: Arc::clone(&self.shared),
+                next: from,
+                chunk: None,
+                truncation: self.shared.status.watch_truncations(),
+                history: None,
+                has_failed_start: false,
+                ended: false,
+                #[cfg(not(target_family = "wasm"))]
+                pace: Pace::default(),
+            }
         }
     }
 }

@@ -168,6 +168,7 @@ impl<'a> Batch<'a> {
 
 impl NewRecord<'_> {
     /// Encodes this record as one frame, with the offset of `other` and the same number of later records in its batch.
+    #[cfg(feature = "internals")]
     #[doc(hidden)]
     pub fn encode_in_place_of(&self, other: &Record) -> Result<Frames, Error> {
         let batch = Batch::new(slice::from_ref(self), other.offset(), 0, Clock::NONE);

@@ -20,7 +20,7 @@ const BUFFERED_BYTES_MAX: usize = 128 << 10;
 /// sent elsewhere first, for example to another process.
 ///
 /// ```
-/// use proglog::{Durability, Log, NewRecord, Offset, Options, embed::Drafts, storage::MemoryBackend};
+/// use proglog::{Drafts, Durability, Log, NewRecord, Offset, Options, storage::MemoryBackend};
 /// let options = Options::new();
 /// let log = Log::open_on(MemoryBackend::new(), options.clone())?;
 /// let records = [NewRecord::new("debit"), NewRecord::new("credit")];

@@ -123,29 +123,31 @@ impl FsBackend {
         Self::open_existing(directory)
     }
 
-    /// Like [`FsBackend::open`], but fails if the directory is missing.
-    #[doc(hidden)]
-    pub fn open_existing(directory: &Path) -> Result<Self> {
-        #[cfg(not(target_family = "wasm"))]
-        server_directory::check_finished(directory)?;
-        let lock = match WriterLock::acquire(directory) {
+    internal! {
+        /// Like [`FsBackend::open`], but fails if the directory is missing.
+        pub fn open_existing(directory: &Path) -> Result<Self> {
             #[cfg(not(target_family = "wasm"))]
-            Err(Error::Journaled { .. }) => {
-                server_directory::wait_for_journal(directory);
-                WriterLock::acquire(directory)?
-            }
-            lock => lock?,
-        };
-        let opened = Self::new(directory, PREPARE_BYTES, Some(lock));
-        Ok(opened.map_err(|e| Error::io("open directory", show(directory), e))?)
+            server_directory::check_finished(directory)?;
+            let lock = match WriterLock::acquire(directory) {
+                #[cfg(not(target_family = "wasm"))]
+                Err(Error::Journaled { .. }) => {
+                    server_directory::wait_for_journal(directory);
+                    WriterLock::acquire(directory)?
+                }
+                lock => lock?,
+            };
+            let opened = Self::new(directory, PREPARE_BYTES, Some(lock));
+            Ok(opened.map_err(|e| Error::io("open directory", show(directory), e))?)
+        }
     }
 
-    /// Fails if the log in a directory has a newer format. For code that uses the directory without opening the log.
-    #[doc(hidden)]
-    pub fn check_format(directory: &Path) -> Result<()> {
-        let found = system::symlink_metadata(&directory.join(file_names::FORMAT_FILE));
-        let has_file = found.is_ok_and(|it| !it.is_dir());
-        Ok(file_names::check_format(show(directory), has_file)?)
+    internal! {
+        /// Fails if the log in a directory has a newer format. For code that uses the directory without opening the log.
+        pub fn check_format(directory: &Path) -> Result<()> {
+            let found = system::symlink_metadata(&directory.join(file_names::FORMAT_FILE));
+            let has_file = found.is_ok_and(|it| !it.is_dir());
+            Ok(file_names::check_format(show(directory), has_file)?)
+        }
     }
 
     /// Opens a directory for reading only. This takes no lock, so a writer may have it open too.
@@ -213,35 +215,38 @@ impl FsBackend {
         self
     }
 
-    /// Returns a path that stays valid if the process changes its working directory. Returns `path` itself if the
-    /// process may not reach its working directory from the root, as after `sudo -u` in another user's home.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn anchored(path: &Path) -> PathBuf {
-        #[cfg(not(target_family = "wasm"))]
-        if path.is_relative()
-            && !KEEPS_WORKING_DIRECTORY.load(std::sync::atomic::Ordering::Relaxed)
-            && std::env::current_dir().is_ok_and(|it| system::is_dir(&it.join(".")))
-            && let Ok(absolute) = std::path::absolute(path)
-        {
-            return absolute;
+    internal! {
+        /// Returns a path that stays valid if the process changes its working directory. Returns `path` itself if the
+        /// process may not reach its working directory from the root, as after `sudo -u` in another user's home.
+        #[must_use]
+        pub fn anchored(path: &Path) -> PathBuf {
+            #[cfg(not(target_family = "wasm"))]
+            if path.is_relative()
+                && !KEEPS_WORKING_DIRECTORY.load(std::sync::atomic::Ordering::Relaxed)
+                && std::env::current_dir().is_ok_and(|it| system::is_dir(&it.join(".")))
+                && let Ok(absolute) = std::path::absolute(path)
+            {
+                return absolute;
+            }
+            path.to_owned()
         }
-        path.to_owned()
     }
 
     /// Promises that the process never changes its working directory. Paths then stay as they were given, so messages
     /// show what the user typed, and the directory's parents can be renamed.
     #[cfg(not(target_family = "wasm"))]
+    #[cfg(feature = "internals")]
     #[doc(hidden)]
     pub fn keep_working_directory() {
         KEEPS_WORKING_DIRECTORY.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// Creates a directory and its missing parents, durably.
-    #[doc(hidden)]
-    pub fn make_directory(directory: &Path) -> Result<()> {
-        let made = make_directory(directory);
-        Ok(made.map_err(|e| Error::io("create directory", show(directory), e))?)
+    internal! {
+        /// Creates a directory and its missing parents, durably.
+        pub fn make_directory(directory: &Path) -> Result<()> {
+            let made = make_directory(directory);
+            Ok(made.map_err(|e| Error::io("create directory", show(directory), e))?)
+        }
     }
 
     /// Creates a file, and opens it for writing. On Unix, its mode is at most `mode_max`. If root creates the file in
@@ -287,6 +292,7 @@ impl FsBackend {
     }
 
     /// Like [`FsBackend::create_directories`], but fails if the parent is missing.
+    #[cfg(feature = "internals")]
     #[doc(hidden)]
     pub fn create_directory(path: &Path) -> io::Result<()> {
         create_directory(path)
@@ -530,6 +536,7 @@ impl FsFile {
     }
 
     /// Returns the open file. Only the sandbox uses this.
+    #[cfg(feature = "internals")]
     #[doc(hidden)]
     #[must_use]
     pub fn as_file(&self) -> &File {

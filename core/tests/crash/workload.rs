@@ -3,7 +3,7 @@
 use std::{io::ErrorKind, time::Duration};
 
 use proglog::{
-    AppendOptions, Durability, Error, Log, NewRecord, Offset, Options, Retention, embed::Drafts,
+    AppendOptions, Drafts, Durability, Error, Log, NewRecord, Offset, Options, Retention,
     maintain::Compaction, storage::MemoryBackend,
 };
 

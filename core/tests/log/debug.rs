@@ -6,8 +6,8 @@ use std::{
 };
 
 use proglog::{
-    Error, Index, Log, NewRecord, Offset, Options, Segment, Store,
-    embed::{Drafts, LogEnd, Sequencer},
+    Drafts, Error, Index, Log, NewRecord, Offset, Options, Segment, Store,
+    embed::{LogEnd, Sequencer},
     ship::{Delivery, Destination, Shipment},
     storage::{Access, Backend, MemoryBackend},
     testing::FaultBackend,

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use proglog::{
-    Clock, Durability, Error, Gap, GapCause, Header, Log, NewRecord, Offset, Options,
-    embed::Drafts,
+    Clock, Drafts, Durability, Error, Gap, GapCause, Header, Log, NewRecord, Offset, Options,
     storage::{Access, Backend, BackendFile, MemoryBackend},
     testing::{Fault, FaultBackend},
 };

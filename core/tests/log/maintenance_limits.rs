@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use proglog::{
-    AppendOptions, Clock, Error, Gap, GapCause, Log, NewRecord, Offset, Options, Result, Retention,
-    embed::{AgeClock, Drafts, Sequencer},
+    AppendOptions, Clock, Drafts, Error, Gap, GapCause, Log, NewRecord, Offset, Options, Result,
+    Retention,
+    embed::{AgeClock, Sequencer},
     maintain::Compaction,
     storage::MemoryBackend,
 };

@@ -5,8 +5,8 @@
 use std::{ops::Range, thread, time::Duration};
 
 use proglog::{
-    AppendOptions, Clock, Durability, Error, Log, NewRecord, Offset, Options, ProducerLast, Result,
-    embed::Drafts,
+    AppendOptions, Clock, Drafts, Durability, Error, Log, NewRecord, Offset, Options, ProducerLast,
+    Result,
     maintain::Compaction,
     storage::{Backend, BackendFile, MemoryBackend},
     testing::{Fault, FaultBackend},

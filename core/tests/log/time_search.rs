@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use proglog::{
-    Durability, Log, NewRecord, Offset, Options, Result, embed::Drafts, maintain::Compaction,
+    Drafts, Durability, Log, NewRecord, Offset, Options, Result, maintain::Compaction,
     storage::MemoryBackend,
 };
 

@@ -18,9 +18,9 @@ use std::{
 
 use bytes::Bytes;
 use proglog::{
-    AppendOptions, Clock, Damaged, Durability, GapCause, NewRecord, Offset, Options, ProducerLast,
-    Record, Retention,
-    embed::{AgeClock, Drafts, system::AddressShare},
+    AppendOptions, Clock, Damaged, Drafts, Durability, GapCause, NewRecord, Offset, Options,
+    ProducerLast, Record, Retention,
+    embed::{AgeClock, system::AddressShare},
     format::Frames,
     report::{Location, Report, SegmentSummary},
     storage::{Access, Backend, BackendFile, FsBackend},

@@ -92,6 +92,7 @@ impl Compaction {
     /// Applies the rules of [`Log::compact`] to a log that does not store its frames in segments. Each call of `scan`
     /// must return the log's records in order, in chunks. Returns a function that says whether the record at an offset
     /// can be removed. Remove records in ascending order of offset.
+    #[cfg(feature = "internals")]
     #[doc(hidden)]
     pub fn find_outdated<E, I: Iterator<Item = Result<Vec<Record>, E>>>(
         &self,
@@ -148,6 +149,7 @@ pub struct Compacted {
 impl Compacted {
     /// Adapts the result for a log without segments, by reporting the whole log as one segment of `store_bytes` bytes
     /// before compaction. On entry, the store sizes in `self` count only the rewritten parts.
+    #[cfg(feature = "internals")]
     #[doc(hidden)]
     #[must_use]
     pub fn in_one_segment(mut self, base: Offset, store_bytes: u64, is_damaged: bool) -> Self {
@@ -249,35 +251,36 @@ impl<B: Backend> Log<B> {
         finish(self.compact_in_steps(compaction))
     }
 
-    /// Incremental [`Log::compact`] for wasm: each poll runs one step. Do not compact or redact between steps.
-    #[doc(hidden)]
-    #[expect(clippy::await_holding_lock, reason = "only rewrites need that lock")]
-    pub async fn compact_in_steps(&self, compaction: &Compaction) -> Result<Compacted> {
-        self.shared.finish_queued_async()?;
-        let shared = &self.shared;
-        shared.status.check_writable()?;
-        let (_rewriting, truncations) = shared.rewriter.lock_and_watch();
-        // Ignore cuts during the wait for the lock, because no record has been chosen yet.
-        truncations.take();
-        // Read the end first, because the search for producers can miss the batches that are appended during it.
-        let end = self.next_offset();
-        // Find each producer's last records before the sync, so that the sync makes them durable. Only then may the
-        // producer's earlier records be removed.
-        let kept = Kept(shared.producers.last_batches().await?);
-        // A later record must be durable before the records that it makes obsolete are removed.
-        shared.appender.sync()?;
-        shared.commit.lead().seal_all()?;
-        let list = shared.segments.list_owned();
-        let sealed = list.entries().iter().take_while(|entry| {
-            // A segment that has just become full may not be sealed yet.
-            entry.next.is_some() && !shared.segments.unsealed().contains(entry.base)
-        });
-        // The list of marks grows by doubling.
-        memory::require(list.entries().len() * 3 * size_of::<Marked<B>>())?;
-        let mut marks = Marks::of(sealed);
-        self.mark_obsolete(compaction, end, &kept, &mut marks)
-            .await?;
-        Ok(self.rewrite_marked(marks, &truncations).await?)
+    internal! {
+        /// Incremental [`Log::compact`] for wasm: each poll runs one step. Do not compact or redact between steps.
+        #[expect(clippy::await_holding_lock, reason = "only rewrites need that lock")]
+        pub async fn compact_in_steps(&self, compaction: &Compaction) -> Result<Compacted> {
+            self.shared.finish_queued_async()?;
+            let shared = &self.shared;
+            shared.status.check_writable()?;
+            let (_rewriting, truncations) = shared.rewriter.lock_and_watch();
+            // Ignore cuts during the wait for the lock, because no record has been chosen yet.
+            truncations.take();
+            // Read the end first, because the search for producers can miss the batches that are appended during it.
+            let end = self.next_offset();
+            // Find each producer's last records before the sync, so that the sync makes them durable. Only then may the
+            // producer's earlier records be removed.
+            let kept = Kept(shared.producers.last_batches().await?);
+            // A later record must be durable before the records that it makes obsolete are removed.
+            shared.appender.sync()?;
+            shared.commit.lead().seal_all()?;
+            let list = shared.segments.list_owned();
+            let sealed = list.entries().iter().take_while(|entry| {
+                // A segment that has just become full may not be sealed yet.
+                entry.next.is_some() && !shared.segments.unsealed().contains(entry.base)
+            });
+            // The list of marks grows by doubling.
+            memory::require(list.entries().len() * 3 * size_of::<Marked<B>>())?;
+            let mut marks = Marks::of(sealed);
+            self.mark_obsolete(compaction, end, &kept, &mut marks)
+                .await?;
+            Ok(self.rewrite_marked(marks, &truncations).await?)
+        }
     }
 
     /// Marks the records to remove. Reads the log once per partition of the keys; each partition fits into memory.

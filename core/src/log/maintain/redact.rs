@@ -56,6 +56,7 @@ impl<B: Backend> Log<B> {
     /// Incremental [`Log::redact`] for wasm: each poll runs one step. Do not compact or redact between steps.
     ///
     /// The redaction applies to the record that has `offset` now, even if the log is truncated before the first step.
+    #[cfg(feature = "internals")]
     #[doc(hidden)]
     pub fn redact_in_steps(&self, offset: Offset) -> impl Future<Output = Result<bool>> + use<B> {
         let (log, truncations) = (self.clone(), self.shared.status.watch_truncations());

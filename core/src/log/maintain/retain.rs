@@ -111,6 +111,7 @@ impl<B: Backend> Log<B> {
     }
 
     /// Seals the active segment, unless it is empty, so that retention can remove it. Only the wasm module uses this.
+    #[cfg(feature = "internals")]
     #[doc(hidden)]
     pub fn roll(&self) -> Result<()> {
         self.shared.finish_queued_async()?;
@@ -124,7 +125,7 @@ impl<B: Backend> Log<B> {
     }
 
     /// Returns how far [`Options::clock`] is ahead of the time that [`Log::enforce_retention`] last used, or `None` if
-    /// the clock is trusted. After a large jump ahead, the clock is distrusted for an hour: see `AgeClock`.
+    /// the clock is trusted. After a large jump ahead, the clock is distrusted for an hour.
     #[must_use]
     pub fn clock_ahead(&self) -> Option<Duration> {
         self.shared.status.check_owner().ok()?;

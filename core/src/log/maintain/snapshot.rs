@@ -65,9 +65,8 @@ impl Log<FsBackend> {
     /// sealed segments with the log. It then takes little more space and time than the last segment. Later changes to
     /// one of the logs do not affect the other, but damage to a shared store damages both.
     ///
-    /// The directory must be missing or empty. Until the copy is complete it is [`Unfinished`], so no program opens it,
-    /// also after a crash. Only the log is copied: for the directory of a server or a stream, use
-    /// `proglog_host::snapshot`.
+    /// The directory must be missing or empty. Until the copy is complete it has a marker file, so no program opens it,
+    /// also after a crash. Only the log is copied: for the directory of a server or a stream, run `proglog snapshot`.
     ///
     /// # Errors
     ///
@@ -101,7 +100,6 @@ impl Log<FsBackend> {
 
 impl Unfinished {
     /// Copies the log in `source` like [`Log::snapshot`], but without the records that its writer has only buffered.
-    #[doc(hidden)]
     pub fn snapshot(source: &Path, directory: &Path) -> Result<Range<Offset>> {
         let copy = Self::begin(source, directory)?;
         let offsets = Self::copy_log(source, copy.path())?;

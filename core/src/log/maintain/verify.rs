@@ -32,10 +32,11 @@ impl<B: Backend> Log<B> {
         finish(self.verify_in_steps())
     }
 
-    /// Incremental [`Log::verify`] for wasm: each poll checks one segment, or all segments if the log is read-only.
-    #[doc(hidden)]
-    pub async fn verify_in_steps(&self) -> Result<Report> {
-        Ok(self.verify_all(&Checker::SEQUENTIAL, &mut |_| {}).await?)
+    internal! {
+        /// Incremental [`Log::verify`] for wasm: each poll checks one segment, or all segments if the log is read-only.
+        pub async fn verify_in_steps(&self) -> Result<Report> {
+            Ok(self.verify_all(&Checker::SEQUENTIAL, &mut |_| {}).await?)
+        }
     }
 
     async fn verify_all(

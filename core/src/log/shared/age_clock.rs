@@ -169,7 +169,6 @@ impl AgeClock {
     }
 
     /// Returns the error for a request to enforce retention, if [`AgeClock::guard`] has kept expired records.
-    #[doc(hidden)]
     #[must_use]
     pub fn distrusted() -> Error {
         Error::InvalidArgument(

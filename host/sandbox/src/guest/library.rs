@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use proglog::{AppendOptions, Gap, NewRecord, Offset, embed::Drafts, maintain::Repair};
+use proglog::{AppendOptions, Drafts, Gap, NewRecord, Offset, maintain::Repair};
 use proglog_abi::Expected;
 
 use super::{BATCH_BYTES_MAX, Guest, Result, promise_of};

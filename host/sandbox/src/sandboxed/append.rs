@@ -3,7 +3,7 @@
 use std::{ops::Range, path::Path};
 
 use proglog::{
-    AppendOptions, Appending, GapCause, NewRecord, Offset, ProducerLast, Result, embed::Drafts,
+    AppendOptions, Appending, Drafts, GapCause, NewRecord, Offset, ProducerLast, Result,
     format::Frames,
 };
 use proglog_engine::reopening::OpenLog;

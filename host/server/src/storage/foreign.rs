@@ -9,7 +9,10 @@ use std::{
     path::Path,
 };
 
-use proglog::format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name, may_be_index};
+use proglog::{
+    embed::may_be_index,
+    format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name},
+};
 use proglog_engine::home::STREAMS;
 use serde::de::DeserializeOwned;
 

@@ -6,8 +6,8 @@ use fastrand::Rng;
 use futures_lite::future::block_on;
 
 use super::api::{
-    AppendOptions, Clock, Durability, Gap, GapCause, Header, Log, NewRecord, Offset, Options,
-    Retention, embed::Drafts, maintain::Compaction,
+    AppendOptions, Clock, Drafts, Durability, Gap, GapCause, Header, Log, NewRecord, Offset,
+    Options, Retention, maintain::Compaction,
 };
 
 const STEPS: usize = 250;

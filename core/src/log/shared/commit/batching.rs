@@ -18,7 +18,6 @@ const YIELD_MAX: Duration = Duration::from_micros(30);
 
 /// Statistics on recent syncs, which each leader passes on to the next.
 #[derive(Clone, Copy, Debug, Default)]
-#[doc(hidden)]
 pub struct CommitBatching {
     /// The number of sync requests that had arrived when the last sync began.
     taken: u64,
