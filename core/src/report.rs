@@ -81,7 +81,6 @@ pub struct SegmentReport {
     /// The damage in the segment, in order of position.
     pub damage: Vec<Damage>,
     /// The offsets that were removed on purpose, which is not damage.
-    #[serde(default)]
     pub gaps: Gaps,
 }
 
@@ -134,12 +133,10 @@ pub struct TornTail {
     pub bytes: u64,
     /// The number of whole records in the torn tail. They belong to an incomplete batch, or follow space that was never
     /// written, so they are dropped.
-    #[serde(alias = "batch_records")]
     pub records: u64,
     /// Whether all bytes of the torn tail are zeros, because they were never written.
     pub zeros: bool,
     /// Whether the segment is sealed. The torn tail of a sealed segment is never cut off.
-    #[serde(default)]
     pub sealed: bool,
 }
 
@@ -191,7 +188,6 @@ pub struct Gaps {
     /// The number of offsets that were skipped when the log was written.
     pub skipped: u64,
     /// The number of offsets whose records were redacted.
-    #[serde(default)]
     pub redacted: u64,
     /// The number of offsets whose damaged records were replaced by gaps: the total of `lost_stretches`.
     pub lost: u64,

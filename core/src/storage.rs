@@ -18,11 +18,7 @@ pub(crate) mod unreadable;
 mod views;
 pub(crate) mod zeros;
 
-use std::{
-    fmt,
-    io::{self, IoSlice},
-    ops::Range,
-};
+use std::{fmt, io, ops::Range};
 
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 pub use self::fs::{DirectoryLock, FileAccess, FsBackend, FsFile};
@@ -177,11 +173,6 @@ pub trait Backend: fmt::Debug {
         0
     }
 
-    /// Has no effect any more: the log prepares space in the active store only.
-    fn prepares_files(&self) -> bool {
-        true
-    }
-
     /// Returns how many more bytes can be written, or `None` if that is unknown.
     ///
     /// # Errors
@@ -315,19 +306,6 @@ pub trait BackendFile {
         Self: Sized,
     {
         Ok(None)
-    }
-
-    /// Writes all of `parts`, one after the other, from `position` on. The log does not call this.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`BackendFile::write_at`].
-    fn write_vectored_at(&self, parts: &[IoSlice<'_>], mut position: u64) -> io::Result<()> {
-        for part in parts {
-            self.write_at(part, position)?;
-            position += part.len() as u64;
-        }
-        Ok(())
     }
 
     /// Returns whether the file was removed or replaced since it was opened, so that its name no longer refers to it. A

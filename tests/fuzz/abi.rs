@@ -147,7 +147,7 @@ impl Caller {
                 session.append_batch(log, Input::Bytes(rest), promise, expected)?;
                 // A producer's retry appends only the entries that are new.
                 let appended = (next..session.next_offset(log)?).rev();
-                let entries = abi::entries(rest).unwrap();
+                let entries = abi::decode_entries(rest).unwrap();
                 values.extend(appended.zip(entries.iter().rev().map(|it| it.value.to_vec())));
             }
             b'd' => {

@@ -50,7 +50,6 @@ fn a_log_and_its_readers_show_no_records() {
     let mut sequencer = Sequencer::new(Options::new());
     sequencer.remember(frames.flatten());
     check(&sequencer);
-    check(&sequencer.last_batches());
     log.clone().close().unwrap();
     check(&log);
 }

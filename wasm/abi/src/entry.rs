@@ -170,16 +170,6 @@ impl Entry<'_> {
 ///
 /// # Errors
 ///
-/// Fails if an entry is not in the format of [`put_entry`], or if there is not enough memory for so many records. The
-/// message is meant for [`Status::InvalidArgument`](super::Status::InvalidArgument).
-pub fn entries(request: &[u8]) -> Result<Vec<Entry<'_>>, String> {
-    decode_entries(request).map_err(|e| e.to_string())
-}
-
-/// Like [`entries`], but tells a lack of memory from an invalid request.
-///
-/// # Errors
-///
 /// [`Error::InvalidArgument`] if an entry is not in the format of [`put_entry`], or if the batch has thousands of
 /// records and there is not enough memory for so many. [`Error::Io`] for any other lack of memory.
 pub fn decode_entries(mut request: &[u8]) -> Result<Vec<Entry<'_>>, Error> {
@@ -306,7 +296,7 @@ mod tests {
             NewRecord::new(b""),
             NewRecord::new(&[7; 300]),
         ]);
-        let entries = entries(&request).unwrap();
+        let entries = decode_entries(&request).unwrap();
         assert_eq!(entries.len(), 3);
         assert_eq!(
             entries[0],
@@ -351,7 +341,7 @@ mod tests {
             (&[0x72, 2, 7, 8], None),
         ] {
             let request = [&(fields.len() as u64).to_be_bytes(), fields].concat();
-            let decoded = entries(&request).ok().map(|it| it[0].appended_ms);
+            let decoded = decode_entries(&request).ok().map(|it| it[0].appended_ms);
             assert_eq!(decoded, expected, "{fields:?}");
         }
     }
@@ -364,7 +354,7 @@ mod tests {
         ]);
         let first_bytes = whole.len() - request(&[NewRecord::new(b"v").timestamp_ms(9)]).len();
         for end in 0..whole.len() {
-            let read = entries(&whole[..end]);
+            let read = decode_entries(&whole[..end]);
             match end {
                 0 => assert_eq!(read.unwrap().len(), 0),
                 end if end == first_bytes => assert_eq!(read.unwrap().len(), 1),
@@ -383,11 +373,11 @@ mod tests {
         ] {
             let mut request = (fields.len() as u64).to_be_bytes().to_vec();
             request.extend_from_slice(fields);
-            assert!(entries(&request).is_err(), "{fields:?}");
+            assert!(decode_entries(&request).is_err(), "{fields:?}");
         }
         let mut not_text = 5u64.to_be_bytes().to_vec();
         not_text.extend_from_slice(&[0x3a, 3, 0x0a, 1, 0xff]);
-        assert!(entries(&not_text).is_err());
-        assert!(entries(&u64::MAX.to_be_bytes()).is_err());
+        assert!(decode_entries(&not_text).is_err());
+        assert!(decode_entries(&u64::MAX.to_be_bytes()).is_err());
     }
 }

@@ -13,7 +13,7 @@ use std::{io, num::NonZero};
 use proglog::{Durability, Error, Gap, GapCause, Offset, Options, report::Location};
 
 pub use self::{
-    entry::{Entry, decode_entries, entries, entry_bytes, put_entry, times},
+    entry::{Entry, decode_entries, entry_bytes, put_entry, times},
     error_fields::ErrorFields,
 };
 

@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
-use super::{Appended, Id, ProducerBatch, SequenceCheck, Sequences, TableBuilder, last_to};
+use super::{Id, ProducerBatch, SequenceCheck, Sequences, TableBuilder};
 use crate::{
     AppendOptions, Error, NewRecord, Offset, Options, ProducerLast, Record, Result, format::Frames,
     segment::Batch,
@@ -37,21 +37,12 @@ impl std::fmt::Debug for Sequencer {
     }
 }
 
-/// A snapshot of a [`Sequencer`]'s state: the last batches of each producer. Save it before you remove records, because
-/// the state cannot be rebuilt without them.
+/// The last batches of each producer, which older versions of the NATS engine stored before they removed records.
 ///
-/// They serialize as a list of producers, the least recently active first. Each is a pair of its id and its batches, and
+/// They are stored as a list of producers, the least recently active first. Each is a pair of its id and its batches, and
 /// each batch is four numbers: its first and its last sequence, its first offset, and its number of records.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Default, Deserialize)]
 pub struct LastBatches(Vec<(Vec<u8>, Vec<[u64; 4]>)>);
-
-impl std::fmt::Debug for LastBatches {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LastBatches")
-            .field("producers", &self.0.len())
-            .finish_non_exhaustive()
-    }
-}
 
 impl Sequencer {
     /// Creates a sequencer that knows no producers. It uses `options.clock` and `options.record_bytes_max`.
@@ -63,7 +54,7 @@ impl Sequencer {
         }
     }
 
-    /// Restores a sequencer from the result of [`Sequencer::last_batches`].
+    /// Creates a sequencer that knows these batches.
     #[must_use]
     pub fn with_last_batches(options: Options, last: &LastBatches) -> Self {
         let mut sequencer = Self::new(options);
@@ -78,21 +69,6 @@ impl Sequencer {
             }
         }
         sequencer
-    }
-
-    /// Returns the sequencer's state: the last batches of each producer.
-    #[must_use]
-    pub fn last_batches(&self) -> LastBatches {
-        let numbers = |&Appended { sequences, first }: &_| {
-            [sequences.first, sequences.last, first.0, sequences.count]
-        };
-        let (appended, ends) = (&self.found.producers.appended, &self.found.producers.by_end);
-        let producers = ends.iter().filter_map(|&(end, id)| {
-            last_to(appended, id, end)?;
-            let batches = appended[&id].iter().map(numbers).collect();
-            Some((id.0[..id.1.into()].to_vec(), batches))
-        });
-        LastBatches(producers.collect())
     }
 
     /// Returns the offsets of each producer's last batch, lowest first.
@@ -156,8 +132,25 @@ impl Sequencer {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{
+        super::{Appended, last_to},
+        *,
+    };
     use crate::Clock;
+
+    fn last_batches(sequencer: &Sequencer) -> LastBatches {
+        let numbers = |&Appended { sequences, first }: &_| {
+            [sequences.first, sequences.last, first.0, sequences.count]
+        };
+        let table = &sequencer.found.producers;
+        let (appended, ends) = (&table.appended, &table.by_end);
+        let producers = ends.iter().filter_map(|&(end, id)| {
+            last_to(appended, id, end)?;
+            let batches = appended[&id].iter().map(numbers).collect();
+            Some((id.0[..id.1.into()].to_vec(), batches))
+        });
+        LastBatches(producers.collect())
+    }
 
     #[test]
     fn a_sequencer_that_is_restored_from_its_last_batches_answers_and_forgets_alike() {
@@ -182,10 +175,10 @@ mod tests {
             assert_eq!(kept, restored, "step {step}");
             next = kept.map_or(next, |it| it.end.max(next));
             if step % 500 == 0 {
-                both[1] = Sequencer::with_last_batches(options.clone(), &both[1].last_batches());
+                both[1] = Sequencer::with_last_batches(options.clone(), &last_batches(&both[1]));
             }
         }
-        assert_eq!(both[0].last_batches().0.len(), 1024);
-        assert_eq!(both[0].last_batches(), both[1].last_batches());
+        assert_eq!(last_batches(&both[0]).0.len(), 1024);
+        assert_eq!(last_batches(&both[0]).0, last_batches(&both[1]).0);
     }
 }
