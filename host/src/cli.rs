@@ -60,7 +60,7 @@ pub(crate) fn run() -> ExitCode {
         Err(exit) => return exit,
     };
     signals::take_file_size_signal();
-    proglog_host::journal::report_waits_to(output::note);
+    proglog_server::journal::report_waits_to(output::note);
     let exit = verb.run(command);
     stderr::flush();
     exit

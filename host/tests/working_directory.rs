@@ -4,7 +4,8 @@
 use std::{env, fs, path::Path};
 
 use proglog::{Log, Offset, Options};
-use proglog_host::{DirectoryCopy, Engine, EngineKind, Home, Mode, open};
+use proglog_engine::{Engine, Mode};
+use proglog_server::{DirectoryCopy, EngineKind, Home, open};
 
 #[test]
 fn logs_stay_in_the_directories_that_they_opened() -> Result<(), Box<dyn std::error::Error>> {

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use proglog_host::metadata;
+use proglog_server::metadata;
 
 use crate::{
     input::{has_any, join, split},

@@ -14,8 +14,9 @@ use axum::{
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use proglog::{Clock, Log, Options, storage::MemoryBackend};
-use proglog_host::{
-    Engine, EngineKind, Home, Streams,
+use proglog_engine::Engine;
+use proglog_server::{
+    EngineKind, Home, Streams,
     http::{App, Guards, HttpOptions},
 };
 use serde_json::Value;
@@ -51,7 +52,7 @@ impl Answer {
 }
 
 impl Server {
-    pub(crate) fn start(directory: &Path, guards: Guards) -> proglog_host::Result<Self> {
+    pub(crate) fn start(directory: &Path, guards: Guards) -> proglog_engine::Result<Self> {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().build().unwrap();
         let _entered = runtime.enter();
@@ -72,7 +73,7 @@ impl Server {
         })
     }
 
-    pub(crate) fn stop(self) -> proglog_host::Result<()> {
+    pub(crate) fn stop(self) -> proglog_engine::Result<()> {
         let _entered = self.runtime.enter();
         self.streams.stop();
         self.streams.close()

@@ -8,7 +8,7 @@ use std::{
 };
 
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
-use proglog_host::{IdentityProvider, ProviderKeys, Rights, Token, Tokens, http::Guards};
+use proglog_server::{IdentityProvider, ProviderKeys, Rights, Token, Tokens, http::Guards};
 use ring::{
     hmac,
     signature::{Ed25519KeyPair, KeyPair},

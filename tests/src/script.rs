@@ -1,7 +1,7 @@
 //! Runs the script of a vector on a subject.
 
 use proglog::{AppendOptions, Offset, Options};
-use proglog_host::{Engine, ErrorKind, Mode, Result};
+use proglog_engine::{Engine, ErrorKind, Mode, Result};
 use serde::Serialize;
 use serde_json::{Value, json};
 

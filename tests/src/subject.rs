@@ -6,8 +6,9 @@ use proglog::{
     Log, Options,
     storage::{Access, Backend, BackendFile, FileAccess, FsBackend, MemoryBackend},
 };
-use proglog_host::{Engine, EngineKind, Mode, Result};
+use proglog_engine::{Engine, Mode, Result};
 use proglog_sandbox::sandboxed;
+use proglog_server::EngineKind;
 use tempfile::TempDir;
 
 /// The files of a log's directory, by name.
@@ -226,11 +227,11 @@ pub fn files_in(directory: &Path) -> Files {
 }
 
 fn open_native(directory: &Path, mode: Mode, options: Options) -> Result<Box<dyn Engine>> {
-    proglog_host::open(EngineKind::Native, directory, mode, options)
+    proglog_server::open(EngineKind::Native, directory, mode, options)
 }
 
 fn open_wasm(directory: &Path, mode: Mode, options: Options) -> Result<Box<dyn Engine>> {
-    proglog_host::open(EngineKind::Wasm, directory, mode, options)
+    proglog_server::open(EngineKind::Wasm, directory, mode, options)
 }
 
 fn open_sandboxed(directory: &Path, mode: Mode, options: Options) -> Result<Box<dyn Engine>> {

@@ -469,7 +469,7 @@ impl Vector {
 }
 
 /// Returns the name that a kind of error has in a vector.
-pub use proglog_host::http::kind_name;
+pub use proglog_engine::wire::kind_name;
 
 #[expect(
     clippy::trivially_copy_pass_by_ref,

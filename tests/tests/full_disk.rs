@@ -27,7 +27,8 @@ mod linux {
     use fastrand::Rng;
     use libtest_mimic::Trial;
     use proglog::{Clock, Durability, Error, Log, NewRecord, Offset, Options};
-    use proglog_host::{Engine, Mode, WasmLog};
+    use proglog_engine::{Engine, Mode};
+    use proglog_sandbox::WasmLog;
     use proglog_tests::{mounts, seeds};
     use tempfile::TempDir;
 
@@ -318,7 +319,7 @@ mod linux {
             log.close();
             let log = self.open_with(&disk, Options::new());
             let (engine, filler) = (log.engine(), disk.fill());
-            let removals: [&dyn Fn() -> proglog_host::Result<()>; 2] =
+            let removals: [&dyn Fn() -> proglog_engine::Result<()>; 2] =
                 [&|| engine.truncate_after(Offset(next - 2)), &|| {
                     engine.redact(Offset(0)).map(drop)
                 }];
@@ -566,10 +567,10 @@ mod linux {
                     appended
                         .map(|offsets| offsets.start.0)
                         .map_err(|e| match e.kind() {
-                            proglog_host::ErrorKind::Io if e.to_string().contains("space") => {
+                            proglog_engine::ErrorKind::Io if e.to_string().contains("space") => {
                                 Failure::Full
                             }
-                            proglog_host::ErrorKind::Poisoned => Failure::Poisoned(e.to_string()),
+                            proglog_engine::ErrorKind::Poisoned => Failure::Poisoned(e.to_string()),
                             kind => Failure::Other(format!("{kind:?}: {e}")),
                         })
                 }

@@ -1,26 +1,40 @@
-//! Compares both libraries' public API with `{core,host}/public-api.txt`, so that no change goes unnoticed. Also
+//! Compares the library's public API with `core/public-api.txt`, so that no change goes unnoticed. Also
 //! compares the log in the sandbox with the native one.
 //!
-//! `make public-api` writes the lists. They omit hidden items.
+//! `make public-api` writes the list. It omits hidden items.
 
 use std::{
-    collections::{BTreeSet, HashMap},
-    env, fs, mem,
+    collections::BTreeSet,
+    env, fs,
     path::{Path, PathBuf},
     process::Command,
     sync::OnceLock,
 };
 
-use serde_json::{Map, Value};
-
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// If this variable is set, the tests write the lists instead of comparing them.
+/// If this variable is set, the test writes the list instead of comparing it.
 const UPDATE: &str = "PROGLOG_UPDATE_PUBLIC_API";
 
 #[test]
 fn core_is_as_listed() {
-    is_as_listed("core", &["proglog"]);
+    let (list, found) = (
+        Path::new(ROOT).join("core/public-api.txt"),
+        public_api("proglog"),
+    );
+    if env::var_os(UPDATE).is_some() {
+        fs::write(&list, found).unwrap();
+        return;
+    }
+    let listed = fs::read_to_string(&list).unwrap();
+    let gone = lines_missing(&listed, &found, '-');
+    let new = lines_missing(&found, &listed, '+');
+    assert!(
+        gone.is_empty() && new.is_empty(),
+        "the public API differs from core/public-api.txt:\n{gone}{new}\
+         If the change is intended, run `make public-api`, and describe it for users in CHANGELOG.md. If a line is \
+         missing, some programs may no longer compile. That needs a new minor version while the version is 0.x."
+    );
 }
 
 /// The methods and traits of `proglog::Log` that the log in the sandbox lacks.
@@ -71,7 +85,7 @@ fn log_api(name: &str) -> BTreeSet<(String, String)> {
     let is_name = |c: char| c.is_alphanumeric() || c == '_';
     let first_name = |text: &str| text.split(|c| !is_name(c)).next().unwrap().to_owned();
     let mut api = BTreeSet::new();
-    for line in public_api(&[name]).lines() {
+    for line in public_api(name).lines() {
         if IGNORED.iter().any(|it| line.contains(it)) {
             continue;
         }
@@ -106,114 +120,17 @@ fn log_api(name: &str) -> BTreeSet<(String, String)> {
     api
 }
 
-fn is_as_listed(directory: &str, crates: &[&str]) {
-    let list = Path::new(ROOT).join(directory).join("public-api.txt");
-    let found = public_api(crates);
-    if env::var_os(UPDATE).is_some() {
-        fs::write(&list, found).unwrap();
-        return;
-    }
-    let listed = fs::read_to_string(&list).unwrap();
-    let gone = lines_missing(&listed, &found, '-');
-    let new = lines_missing(&found, &listed, '+');
-    assert!(
-        gone.is_empty() && new.is_empty(),
-        "the public API of {directory}/ differs from {}:\n{gone}{new}\
-         If the change is intended, run `make public-api`, and describe it for users in CHANGELOG.md. If a line is \
-         missing, some programs may no longer compile. That needs a new minor version while the version is 0.x.",
-        list.display()
-    );
-}
-
-/// Returns the first crate's public items, sorted, one per line. Omits blanket and derived implementations.
-fn public_api(crates: &[&str]) -> String {
-    let json = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&json, merged(crates).to_string()).unwrap();
-    let api = public_api::Builder::from_rustdoc_json(json.path())
+/// Returns a crate's public items, sorted, one per line. Omits blanket and derived implementations.
+fn public_api(name: &str) -> String {
+    let json = documentation().join(name).with_extension("json");
+    let api = public_api::Builder::from_rustdoc_json(json)
         .sorted(true)
         .omit_blanket_impls(true)
         .omit_auto_trait_impls(false)
         .omit_auto_derived_impls(true)
         .build()
         .unwrap();
-    // Omit implementations of public traits for types that only the inner crates can name.
-    let is_inner = |line: &str| {
-        let is_of = |name| {
-            line.starts_with(&format!("pub fn {name}::"))
-                || line.contains(&format!(" for {name}::"))
-        };
-        crates[1..].iter().any(is_of)
-    };
-    let lines = api.items().map(|item| format!("{item}\n"));
-    lines.filter(|line| !is_inner(line)).collect()
-}
-
-/// Returns the first crate's rustdoc JSON, with the other crates' items merged in. Without them, a re-export would
-/// appear as one line, without its fields, methods and implementations.
-fn merged(crates: &[&str]) -> Value {
-    let (mut index, mut paths) = (Map::new(), Map::new());
-    let mut ids = HashMap::new();
-    let mut merged = Value::Null;
-    for name in crates.iter().rev() {
-        let json = fs::read(documentation().join(name).with_extension("json")).unwrap();
-        merged = serde_json::from_slice(&json).unwrap();
-        let (own_index, own_paths) = (take(&mut merged["index"]), take(&mut merged["paths"]));
-        // Item ids are local to a crate. Assign new ones, so that the same path has the same id in all crates.
-        let mut new_id = |id: &str| {
-            let identity = match own_paths.get(id) {
-                Some(item) => format!("{} {}", item["kind"], item["path"]),
-                None => format!("{name} {id}"),
-            };
-            let next = ids.len();
-            *ids.entry(identity).or_insert(next)
-        };
-        for (id, mut item) in own_index {
-            // Filter hidden items here. rustdoc's filter would also drop the host's re-exports from hidden modules.
-            let is_hidden = item["attrs"].to_string().contains("doc(hidden)");
-            if item["crate_id"] == 0 && !is_hidden {
-                renumber(&mut item, false, &mut new_id);
-                index.insert(new_id(&id).to_string(), item);
-            }
-        }
-        for (id, item) in &own_paths {
-            paths.insert(new_id(id).to_string(), item.clone());
-        }
-        renumber(&mut merged["root"], true, &mut new_id);
-    }
-    merged["index"] = index.into();
-    merged["paths"] = paths.into();
-    merged
-}
-
-fn take(object: &mut Value) -> Map<String, Value> {
-    mem::take(object.as_object_mut().unwrap())
-}
-
-/// Replaces each item id in `json` with the result of `new_id`.
-fn renumber(json: &mut Value, is_id: bool, new_id: &mut dyn FnMut(&str) -> usize) {
-    const WITH_IDS: [&str; 7] = [
-        "fields",
-        "id",
-        "implementations",
-        "impls",
-        "items",
-        "tuple",
-        "variants",
-    ];
-    match json {
-        Value::Number(id) if is_id => *json = new_id(&id.to_string()).into(),
-        Value::Array(values) => {
-            for value in values {
-                renumber(value, is_id, new_id);
-            }
-        }
-        Value::Object(fields) => {
-            for (name, value) in fields {
-                renumber(value, WITH_IDS.contains(&name.as_str()), new_id);
-            }
-        }
-        _ => {}
-    }
+    api.items().map(|item| format!("{item}\n")).collect()
 }
 
 /// Writes the documentation of all packages as JSON, once, and returns its directory.
@@ -241,7 +158,7 @@ fn documentation() -> &'static Path {
             .env("RUSTDOC", Path::new(ROOT).join(".ci/rustdoc-json"))
             .env(
                 "RUSTDOCFLAGS",
-                "-Zunstable-options --output-format=json --document-hidden-items --cap-lints=allow",
+                "-Zunstable-options --output-format=json --cap-lints=allow",
             )
             .status()
             .unwrap();

@@ -1,7 +1,6 @@
 //! Tests `Log::subscribe`. A subscription gets every record once, in order, and is woken when a record arrives.
 //!
-//! If a subscription is not woken, its test hangs until a timeout and then fails. `make bench-tail` measures how fast
-//! subscriptions wake.
+//! If a subscription is not woken, its test hangs until a timeout and then fails.
 #![cfg(not(target_family = "wasm"))]
 
 use std::{

@@ -2,9 +2,9 @@
 
 use std::{io, path::Path, process::ExitCode};
 
-use proglog_host::{
+use proglog_engine::{
     Error, ErrorKind,
-    http::{ConflictJson, kind_name},
+    wire::{ConflictJson, kind_name},
 };
 use serde_json::json;
 
@@ -270,10 +270,10 @@ mod tests {
         errors.push(LogError::Poisoned {
             cause: "no".to_owned(),
         });
-        let mut errors: Vec<proglog_host::Error> = errors.into_iter().map(Into::into).collect();
+        let mut errors: Vec<proglog_engine::Error> = errors.into_iter().map(Into::into).collect();
         let beyond = Options::new().initial_offset(1 << 63);
-        let mode = proglog_host::Mode::Write;
-        let wasm = proglog_host::WasmLog::open("never made", mode, beyond);
+        let mode = proglog_engine::Mode::Write;
+        let wasm = proglog_sandbox::WasmLog::open("never made", mode, beyond);
         errors.extend(wasm.err());
         errors.iter().map(in_flags).collect()
     }

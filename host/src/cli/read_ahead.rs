@@ -4,8 +4,7 @@ use proglog::{
     Gap, Offset, Record,
     format::{Frame, Frames},
 };
-use proglog_engine::{gap_error, scan::READ_BYTES};
-use proglog_host::{Engine, Result};
+use proglog_engine::{Engine, Result, gap_error, scan::READ_BYTES};
 
 #[derive(Default)]
 pub(crate) struct ReadAhead {

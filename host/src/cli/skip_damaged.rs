@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use proglog::{Offset, Record};
-use proglog_host::{Engine, ErrorKind, Records, Result};
+use proglog_engine::{Engine, ErrorKind, Records, Result};
 
 use crate::cli::offsets::Stretch;
 

@@ -21,12 +21,12 @@ use proglog::{
     Offset, Options, ProducerLast,
     maintain::{Compacted, Compaction},
 };
-use proglog_engine::remote::{Listing, StreamList, StreamPage, StreamSettings};
-use proglog_follow::Destination;
-use proglog_host::{
+use proglog_engine::{
     Copies, Engine,
-    metadata::{DirectStreams, Truncation},
+    remote::{Listing, StreamList, StreamPage, StreamSettings},
 };
+use proglog_follow::Destination;
+use proglog_server::metadata::{DirectStreams, Truncation};
 use serde_json::{Map, Value};
 
 pub(crate) use self::engine::{EngineArgs, with_direct_help};
@@ -41,7 +41,7 @@ use crate::cli::{
 type Result<T> = std::result::Result<T, Failure>;
 
 /// Returns a page of streams, given the names' prefix, the name after which it begins, and its maximum length.
-pub(crate) type Pages = Box<dyn Fn(Listing, &str, &str, u64) -> proglog_host::Result<StreamPage>>;
+pub(crate) type Pages = Box<dyn Fn(Listing, &str, &str, u64) -> proglog_engine::Result<StreamPage>>;
 
 /// The operations of the verbs. The log or stream need not exist.
 ///
@@ -159,7 +159,7 @@ impl Session {
     }
 
     /// Warns once of each removed stream that cannot be erased by name. Ignores a failure to list them.
-    fn note_nameless(&mut self, directories: proglog_host::Result<Vec<String>>) {
+    fn note_nameless(&mut self, directories: proglog_engine::Result<Vec<String>>) {
         for directory in directories.unwrap_or_default() {
             if !self.nameless.contains(&directory) {
                 note(&format!(

@@ -14,7 +14,7 @@ use std::{
 
 use proglog::{Log, NewRecord, Options};
 use proglog_harness::{Running, Server};
-use proglog_host::{EngineKind, Home, Mirror};
+use proglog_server::{EngineKind, Home, Mirror};
 use rustix::process::Signal;
 use serde_json::json;
 use sha2::{Digest, Sha256};

@@ -12,7 +12,7 @@ use std::{
 
 use proglog::Options;
 use proglog_harness::Running;
-use proglog_host::{EngineKind, Home, Mirror, Mirrored};
+use proglog_server::{EngineKind, Home, Mirror, Mirrored};
 use rustix::process::Signal;
 use serde_json::Value;
 

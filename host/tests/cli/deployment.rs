@@ -8,7 +8,7 @@ use std::{
 };
 
 use proglog_harness::{Server, piped, skip, wait_until};
-use proglog_host::Token;
+use proglog_server::Token;
 use serde_json::json;
 use tempfile::tempdir;
 

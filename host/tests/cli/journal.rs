@@ -11,8 +11,9 @@ use std::{
 };
 
 use proglog::{Log, NewRecord, Options, format::FORMAT_FILE, storage::Limitation};
+use proglog_engine::{ErrorKind, Mode};
 use proglog_harness::{Running, eventually};
-use proglog_host::{EngineKind, ErrorKind, Home, Mirror, Mode, metadata};
+use proglog_server::{EngineKind, Home, Mirror, metadata};
 use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 use serde_json::json;
 
@@ -809,7 +810,7 @@ fn next_offsets(directory: &Path) -> Vec<Option<u64>> {
     let native = |log: proglog::Result<Log>| Ok(log?.next_offset());
     let files = || proglog::storage::FsBackend::open_read_only(directory);
     let engine =
-        |kind| proglog_host::open(kind, directory, Mode::Read, Options::new())?.next_offset();
+        |kind| proglog_server::open(kind, directory, Mode::Read, Options::new())?.next_offset();
     let written = Options::new().durability(proglog::Durability::Written);
     let found = [
         native(Log::open_read_only(directory, Options::new())),
@@ -817,7 +818,7 @@ fn next_offsets(directory: &Path) -> Vec<Option<u64>> {
         engine(EngineKind::Native),
         engine(EngineKind::Wasm),
     ];
-    let unless_locked = |found: proglog_host::Result<proglog::Offset>| {
+    let unless_locked = |found: proglog_engine::Result<proglog::Offset>| {
         let found = found.inspect_err(|it| assert_eq!(it.kind(), ErrorKind::Locked, "{it}"));
         found.ok().map(|it| it.0)
     };

@@ -30,7 +30,7 @@ fn what_was_answered_is_there_once_after_many_kills(engine: &str) {
             eventually("the journal", || {
                 (site.metric("journal_bytes") > 0).then_some(())
             });
-            proglog_host::journal::ask_for_checkpoint(&site.file("s0", ""));
+            proglog_server::journal::ask_for_checkpoint(&site.file("s0", ""));
             let ms = next_random(&mut random) % (1500 + streams / 2);
             thread::sleep(Duration::from_millis(ms));
             eventually("the journal", || {

@@ -402,7 +402,7 @@ fn a_mirror_keeps_its_copy_of_what_has_vanished() {
     site.create("other", &[], "4");
     assert_eq!(
         catch_up().unwrap_err().kind(),
-        proglog_host::ErrorKind::Conflict
+        proglog_engine::ErrorKind::Conflict
     );
     assert_eq!(site.run("tail", &[&copy.join("streams/z")]).1, "1\n2\n");
     assert_eq!(site.run("tail", &[&copy.join("streams/other")]).1, "4\n");

@@ -11,7 +11,7 @@ use std::{
 
 use proglog::{Options, format::FORMAT_FILE};
 use proglog_harness::Server;
-use proglog_host::{EngineKind, StreamLimits, Streams, metadata};
+use proglog_server::{EngineKind, StreamLimits, Streams, metadata};
 use rustix::process::Signal;
 
 use crate::{

@@ -10,8 +10,8 @@ use std::{
 };
 
 use proglog::Options;
+use proglog_engine::{Engine, Mode, RemoteLog};
 use proglog_harness::{Running, Server, wait_until};
-use proglog_host::{Engine, Mode, RemoteLog};
 use rustix::process::Signal;
 use tempfile::tempdir;
 

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, process::Command};
 
-use proglog_host::{EngineKind, Home, Streams};
+use proglog_server::{EngineKind, Home, Streams};
 use rustix::process::Signal;
 
 use crate::{
@@ -758,7 +758,7 @@ fn stray_logs_that_a_manifest_lists_are_named() {
     site.stop();
     // Version 0.5.0 copied them like damaged streams.
     let (old, strays) = (site.beside("old"), ["streams/new", "streams/Chat"]);
-    let mut copy = proglog_host::DirectoryCopy::begin(&site.dir, &old).unwrap();
+    let mut copy = proglog_server::DirectoryCopy::begin(&site.dir, &old).unwrap();
     copy.add_manifest();
     copy.copy_log().unwrap();
     copy.copy_streams(&|_, _| ()).unwrap();

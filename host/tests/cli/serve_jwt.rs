@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fs, thread, time::Duration};
 
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine as _};
-use proglog_host::{IdentityProvider, ProviderKeys, Rights, Tokens};
+use proglog_server::{IdentityProvider, ProviderKeys, Rights, Tokens};
 use serde_json::{Value, json};
 use tempfile::tempdir;
 

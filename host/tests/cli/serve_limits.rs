@@ -7,7 +7,7 @@ use std::{
 
 use proglog::{Log, Options, storage::MemoryBackend};
 use proglog_harness::wait_until;
-use proglog_host::{Token, Tokens};
+use proglog_server::{Token, Tokens};
 use rustix::process::Signal;
 
 use crate::served::{Answer, Site};

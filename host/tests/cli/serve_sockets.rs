@@ -11,7 +11,7 @@ use std::{
 
 use axum::http::StatusCode;
 use proglog_harness::{Running, wait_until};
-use proglog_host::http::{App, Guards, HttpOptions};
+use proglog_server::http::{App, Guards, HttpOptions};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::{TempDir, tempdir};

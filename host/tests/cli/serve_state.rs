@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use proglog::{Clock, Next, Offset, Options};
+use proglog_engine::{Engine, ErrorKind, Mode, RemoteAccess, RemoteLog};
 use proglog_harness::{Running, wait_until};
-use proglog_host::{Engine, ErrorKind, Mode, RemoteAccess, RemoteLog};
 use rustix::process::Signal;
 
 use crate::{

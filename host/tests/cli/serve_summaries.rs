@@ -3,7 +3,8 @@
 use std::{ops::ControlFlow, path::Path};
 
 use proglog::Options;
-use proglog_host::{EngineKind, Home, Mirror, Mode};
+use proglog_engine::Mode;
+use proglog_server::{EngineKind, Home, Mirror};
 use rustix::process::Signal;
 use serde_json::json;
 

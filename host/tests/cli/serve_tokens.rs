@@ -9,7 +9,7 @@ use std::{
 
 use axum::http::StatusCode;
 use proglog::{Log, Options};
-use proglog_host::{
+use proglog_server::{
     EngineKind, StreamLimits, Streams, Token, Tokens,
     http::{Guards, HttpOptions},
 };

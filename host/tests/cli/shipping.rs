@@ -5,8 +5,8 @@ use proglog::{
     storage::MemoryBackend,
     testing::{Fault, FaultBackend},
 };
+use proglog_engine::{Engine, ErrorKind, Mode, RemoteAccess, RemoteLog};
 use proglog_harness::Server;
-use proglog_host::{Engine, ErrorKind, Mode, RemoteAccess, RemoteLog};
 use tempfile::{TempDir, tempdir};
 
 use crate::program::serve;
@@ -136,8 +136,11 @@ fn a_restored_outbox_that_is_opened_on_a_full_disk_skips_no_event() -> proglog::
 fn a_large_shipped_batch_is_taken_with_little_memory_and_read_from_a_fork() {
     const RECORDS: usize = 100_000;
     let site = crate::served::Site::new("native", &["--memory-max", "64M"]);
-    let local =
-        proglog::Log::open_on(proglog::MemoryBackend::new(), proglog::Options::new()).unwrap();
+    let local = proglog::Log::open_on(
+        proglog::storage::MemoryBackend::new(),
+        proglog::Options::new(),
+    )
+    .unwrap();
     local.append_batch(vec!["1"; RECORDS]).unwrap();
     let frames = Vec::from_iter(local.scan(..).flat_map(|it| it.unwrap().frame().to_vec()));
     site.create("source", &[], "");

@@ -9,7 +9,7 @@ use std::{
 };
 
 use proglog::{Clock, Options};
-use proglog_host::{
+use proglog_server::{
     EngineKind, StreamLimits, Streams,
     http::{Guards, HttpOptions},
 };

@@ -2,7 +2,8 @@
 
 use std::{fmt::Debug, fs};
 
-use proglog_host::{IdentityProvider, ProviderKeys, RemoteAccess, Rights, Tokens};
+use proglog_engine::RemoteAccess;
+use proglog_server::{IdentityProvider, ProviderKeys, Rights, Tokens};
 
 const SECRET: &str = "private-private-private-private-private";
 
@@ -25,7 +26,7 @@ fn settings_show_no_secrets() {
     let url = format!("http://me:{SECRET}@127.0.0.1:1/?key={SECRET}");
     #[cfg(feature = "nats")]
     {
-        let mut options = proglog_host::NatsOptions::default();
+        let mut options = proglog_nats::NatsOptions::default();
         options.monitors.push(url.clone());
         check(&options, SECRET);
     }
@@ -46,7 +47,7 @@ fn tokens_show_no_signing_secret() {
 #[cfg(feature = "tls")]
 #[test]
 fn tls_shows_no_private_key() {
-    use proglog_host::http::{Tls, TlsFiles};
+    use proglog_server::http::{Tls, TlsFiles};
 
     let root = tempfile::tempdir().unwrap();
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();

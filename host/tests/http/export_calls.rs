@@ -4,8 +4,10 @@ use std::{path::Path, sync::Arc, thread};
 
 use axum::http::StatusCode;
 use proglog::Options;
-use proglog_host::{
-    EngineKind, Mode, StreamLimits, Streams, WasmLog,
+use proglog_engine::Mode;
+use proglog_sandbox::WasmLog;
+use proglog_server::{
+    EngineKind, StreamLimits, Streams,
     http::{Guards, HttpOptions},
 };
 use serde_json::json;

@@ -10,7 +10,7 @@ use proglog::{
     Gap, GapCause, Header, Log, NewRecord, Offset, Options, Record, maintain::Compaction,
     storage::MemoryBackend,
 };
-use proglog_host::http::HttpOptions;
+use proglog_server::http::HttpOptions;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 

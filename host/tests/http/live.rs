@@ -12,7 +12,7 @@ use std::{
 
 use axum::{body::Bytes, extract::Request, middleware::map_request};
 use proglog::Options;
-use proglog_host::{
+use proglog_server::{
     EngineKind, StreamLimits, Streams, Token, Tokens,
     http::{App, Guards, HttpOptions},
 };

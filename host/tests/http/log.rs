@@ -7,7 +7,7 @@ use std::{
 
 use axum::{body::to_bytes, http::StatusCode};
 use proglog::{Log, Offset, Options};
-use proglog_host::http::HttpOptions;
+use proglog_server::http::HttpOptions;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 

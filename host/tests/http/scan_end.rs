@@ -2,7 +2,8 @@
 //! engines.
 
 use proglog::{Log, NewRecord, Offset, Options};
-use proglog_host::{Engine, Mode, WasmLog};
+use proglog_engine::{Engine, Mode};
+use proglog_sandbox::WasmLog;
 
 fn scan_beside(remove: impl Fn(&dyn Engine)) {
     let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];

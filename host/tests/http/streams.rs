@@ -8,7 +8,7 @@ use std::{
 
 use axum::http::StatusCode;
 use proglog::Options;
-use proglog_host::{
+use proglog_server::{
     EngineKind, StreamLimits, Streams,
     http::{Guards, HttpOptions},
 };
@@ -676,7 +676,7 @@ fn a_snapshot_takes_long_names_and_reports_a_stream_that_it_cannot_read() {
     std::fs::write(logs.directory.path().join("streams/bad/stream.json"), "{").unwrap();
     let mut copy = Logs::new("native", StreamLimits::default());
     let mut snapshot =
-        proglog_host::DirectoryCopy::begin(logs.directory.path(), copy.directory.path()).unwrap();
+        proglog_server::DirectoryCopy::begin(logs.directory.path(), copy.directory.path()).unwrap();
     snapshot.copy_log().unwrap();
     let copied = snapshot.copy_streams(&|_, _| ()).unwrap();
     snapshot.finish().unwrap();

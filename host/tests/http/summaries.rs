@@ -6,8 +6,9 @@ use axum::body::HttpBody;
 use proglog::{
     AppendOptions, Clock, Log, NewRecord, Offset, Options, embed::Sequencer, format::Frames,
 };
-use proglog_host::{
-    EngineKind, Mode, StreamLimits,
+use proglog_engine::Mode;
+use proglog_server::{
+    EngineKind, StreamLimits,
     metadata::{self, Removal, remove_records},
     open,
 };

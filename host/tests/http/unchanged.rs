@@ -2,7 +2,7 @@
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use futures_lite::StreamExt;
-use proglog_host::StreamLimits;
+use proglog_server::StreamLimits;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 

@@ -134,15 +134,15 @@ impl Round {
     }
 }
 
-fn take_snapshot(from: &Path, to: &Path) -> proglog_host::Result<()> {
-    let mut copy = proglog_host::DirectoryCopy::begin(from, to)?;
+fn take_snapshot(from: &Path, to: &Path) -> proglog_engine::Result<()> {
+    let mut copy = proglog_server::DirectoryCopy::begin(from, to)?;
     copy.add_manifest();
     copy.copy_log()?;
     copy.copy_streams(&|_, _| ())?;
     copy.finish()
 }
 
-fn restore(snapshot: &Path, archive: Option<&[u8]>, server: &Path) -> proglog_host::Result<()> {
+fn restore(snapshot: &Path, archive: Option<&[u8]>, server: &Path) -> proglog_engine::Result<()> {
     let restore = Restore {
         server,
         stream: None,

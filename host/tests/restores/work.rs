@@ -4,8 +4,9 @@ use std::{fs, path::Path, time::Duration};
 
 use fastrand::Rng;
 use proglog::{Log, NewRecord, Offset, Options, Retention, maintain::Compaction};
-use proglog_host::{
-    EngineKind, Home, Mode,
+use proglog_engine::Mode;
+use proglog_server::{
+    EngineKind, Home,
     metadata::{self, DirectStreams},
 };
 

@@ -8,7 +8,7 @@ use std::{
     fmt,
 };
 
-use proglog_host::Engine;
+use proglog_engine::Engine;
 
 use super::{Model, Outcome, Segment, Stored};
 

@@ -7,8 +7,8 @@ use proglog::{
     AppendOptions, Clock, Durability, GapCause, Log, NewRecord, Next, Offset, Options, Retention,
     storage::MemoryBackend,
 };
+use proglog_engine::{Engine, ErrorKind, Mode};
 use proglog_harness::wait_until;
-use proglog_host::{Engine, ErrorKind, Mode};
 use serde_json::json;
 
 use crate::{

@@ -14,8 +14,8 @@ use std::{
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::{Offset, Options};
+use proglog_engine::Mode;
 use proglog_harness::{Running, Server, wait_until};
-use proglog_host::Mode;
 use proglog_tests::seeds;
 use rustix::process::Signal;
 

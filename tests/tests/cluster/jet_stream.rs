@@ -11,8 +11,10 @@ use std::{
 
 use fastrand::Rng;
 use proglog::{NewRecord, Offset, Options};
+use proglog_engine::{Engine, ErrorKind, Mode};
 use proglog_harness::wait_until;
-use proglog_host::{Engine, ErrorKind, Home, Mode, NatsCluster};
+use proglog_nats::NatsCluster;
+use proglog_server::Home;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

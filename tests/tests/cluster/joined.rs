@@ -480,7 +480,9 @@ fn an_abandoned_creation_is_taken_over_and_a_foreign_log_is_not() {
     let nodes = Nodes::start(1, SYNCED);
     for (name, records) in [("abandoned", 1), ("foreign", 1), ("empty", 0)] {
         let log = nodes.home(&format!("shop/streams/{name}"));
-        let log = log.open(proglog_host::Mode::Write, Options::new()).unwrap();
+        let log = log
+            .open(proglog_engine::Mode::Write, Options::new())
+            .unwrap();
         log.append_batch(&[NewRecord::new("0")][..records]).unwrap();
     }
     let [server] = join(&nodes, "");

@@ -10,8 +10,9 @@ use proglog::{
     Durability, Header, Log, NewRecord, Next, Offset, Options, embed::CopyOwner,
     maintain::Compaction, storage::MemoryBackend,
 };
+use proglog_engine::Mode;
 use proglog_harness::{Running, wait_until};
-use proglog_host::{EngineKind, Home, Mode};
+use proglog_server::{EngineKind, Home};
 use proglog_tests::{program::run, seeds};
 use rustix::process::Signal;
 use tempfile::tempdir;

@@ -14,7 +14,8 @@ use std::{
 };
 
 use proglog_harness::wait_until;
-use proglog_host::{Home, NatsCluster, NatsOptions};
+use proglog_nats::{NatsCluster, NatsOptions};
+use proglog_server::Home;
 use proglog_tests::program::proglog;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};

@@ -9,8 +9,10 @@ use std::{
 };
 
 use proglog::{Durability, NewRecord, Offset, Options};
+use proglog_engine::{ErrorKind, Mode};
 use proglog_harness::{Server, wait_until};
-use proglog_host::{ErrorKind, Home, Mode, NatsCluster, NatsOptions};
+use proglog_nats::{NatsCluster, NatsOptions};
+use proglog_server::Home;
 use serde_json::{Value, json};
 
 use crate::{

@@ -3,7 +3,8 @@
 use std::{path::Path, process::Command};
 
 use proglog_harness::{Server, eventually};
-use proglog_host::{Home, PostgresDatabase, PostgresOptions};
+use proglog_postgres::{PostgresDatabase, PostgresOptions};
+use proglog_server::Home;
 use proglog_tests::program::proglog;
 
 use crate::{

@@ -4,7 +4,7 @@ use std::{thread, time::Duration};
 
 use proglog::Offset;
 use proglog_harness::Server;
-use proglog_host::metadata::{stream_home, summary_offset};
+use proglog_server::metadata::{stream_home, summary_offset};
 use serde_json::Value;
 
 use crate::{

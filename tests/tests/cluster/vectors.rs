@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proglog::Options;
-use proglog_host::{Engine, ErrorKind, Home, Mode, Result};
+use proglog_engine::{Engine, ErrorKind, Mode, Result};
+use proglog_server::Home;
 use proglog_tests::{
     script::Session,
     subject::{Files, Subject},

@@ -17,7 +17,8 @@ use proglog::{
     AppendOptions, Clock, Durability, Log, NewRecord, Offset, Options, maintain::Compaction,
     storage::FsBackend,
 };
-use proglog_host::{Engine, EngineKind, ErrorKind, Mode, open};
+use proglog_engine::{Engine, ErrorKind, Mode};
+use proglog_server::{EngineKind, open};
 use proglog_tests::seeds;
 use serde::{Deserialize, Serialize};
 
@@ -195,7 +196,7 @@ pub(crate) fn perform_tasks() {
 
 type Opened = Option<Box<dyn Engine>>;
 
-fn perform(log: &mut Opened, task: &Task) -> proglog_host::Result<Seen> {
+fn perform(log: &mut Opened, task: &Task) -> proglog_engine::Result<Seen> {
     match task {
         Task::Open {
             directory,
@@ -268,7 +269,7 @@ pub(crate) fn options(segment_bytes: u64) -> Options {
         .index_bytes_max(segment_bytes / 400 * 12)
 }
 
-fn append(log: &dyn Engine, numbers: &[u64], synced: bool) -> proglog_host::Result<()> {
+fn append(log: &dyn Engine, numbers: &[u64], synced: bool) -> proglog_engine::Result<()> {
     let records: Vec<_> = numbers
         .iter()
         .map(|&number| (key_of(number).to_string(), value_of(number)))

@@ -18,8 +18,8 @@ use proglog::{
     AppendOptions, Clock, Durability, GapCause, Log, NewRecord, Offset, Options, Retention,
     Segment, format::Frames, maintain::Compaction, storage::FsBackend,
 };
-use proglog_host::{Engine, ErrorKind, Limits, Mode};
-use proglog_sandbox::sandboxed;
+use proglog_engine::{Engine, ErrorKind, Mode};
+use proglog_sandbox::{Limits, sandboxed};
 use proglog_tests::subject::{MAPPED, SUBJECTS, files_in};
 use tempfile::TempDir;
 

@@ -23,7 +23,9 @@ use std::{
 use fastrand::Rng;
 use libtest_mimic::Trial;
 use proglog::{Clock, Durability, Log, NewRecord, Offset, Options};
-use proglog_host::{Engine, EngineKind, Mode, WasmLog, open};
+use proglog_engine::{Engine, Mode};
+use proglog_sandbox::WasmLog;
+use proglog_server::{EngineKind, open};
 use proglog_tests::seeds;
 use tempfile::TempDir;
 use twox_hash::XxHash3_64;

@@ -9,7 +9,7 @@ use std::{
 
 use libtest_mimic::Trial;
 use proglog::{Durability, Log, NewRecord, Offset, Options, maintain::Compaction};
-use proglog_host::{Engine, Mode};
+use proglog_engine::{Engine, Mode};
 use proglog_tests::subject::{Kind, MAPPED, SUBJECTS};
 use rustix::process::{Resource, Rlimit, setrlimit};
 use tempfile::TempDir;

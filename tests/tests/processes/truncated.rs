@@ -25,7 +25,8 @@ use proglog::{
     Log, Options,
     storage::{FileAccess, FsBackend},
 };
-use proglog_host::{Engine, EngineKind, Mode, Result, open};
+use proglog_engine::{Engine, Mode, Result};
+use proglog_server::{EngineKind, open};
 use proglog_tests::seeds;
 use tempfile::TempDir;
 

@@ -3,7 +3,7 @@
 use std::fs;
 
 use proglog::{Clock, NewRecord, Offset, Options};
-use proglog_host::{Engine, ErrorKind, Mode};
+use proglog_engine::{Engine, ErrorKind, Mode};
 use proglog_tests::{
     cases,
     schema::{Fields, framed, index, index_of},

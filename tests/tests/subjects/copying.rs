@@ -1,7 +1,7 @@
 //! `append_frames` makes an exact copy, and refuses frames that do not continue the log.
 
 use proglog::{Log, NewRecord, Offset, Options, format::Frames, storage::MemoryBackend};
-use proglog_host::{Engine, ErrorKind, Mode};
+use proglog_engine::{Engine, ErrorKind, Mode};
 use proglog_tests::{cases, subject::Subject, trials::Case};
 
 pub(crate) fn cases() -> Vec<Case> {

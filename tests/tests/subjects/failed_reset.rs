@@ -3,7 +3,7 @@
 use std::{fs, time::Duration};
 
 use proglog::{NewRecord, Next, Offset, Options};
-use proglog_host::Mode;
+use proglog_engine::Mode;
 use proglog_tests::{subject::Subject, trials::Case};
 
 pub(crate) fn cases() -> Vec<Case> {

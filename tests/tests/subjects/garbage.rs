@@ -3,7 +3,7 @@
 
 use fastrand::Rng;
 use proglog::{Clock, NewRecord, Offset, Options};
-use proglog_host::{Engine, ErrorKind, Mode};
+use proglog_engine::{Engine, ErrorKind, Mode};
 use proglog_tests::{
     cases,
     schema::{Fields, frames, index_of},

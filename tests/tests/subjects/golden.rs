@@ -2,7 +2,7 @@
 //! same records and the same next offset, and closing it corrects the index.
 
 use proglog::{Clock, NewRecord, Offset, Options};
-use proglog_host::{Engine, ErrorKind, Mode};
+use proglog_engine::{Engine, ErrorKind, Mode};
 use proglog_tests::{
     schema::{ENTRY_BYTES, Fields, index, index_of},
     script::assert_same_files,

@@ -3,7 +3,7 @@
 use proglog::{
     AppendOptions, Clock, Header, Log, NewRecord, Offset, Options, storage::MemoryBackend,
 };
-use proglog_host::{Engine, Mode};
+use proglog_engine::{Engine, Mode};
 use proglog_tests::{cases, subject::Subject, trials::Case};
 
 pub(crate) fn cases() -> Vec<Case> {

@@ -2,7 +2,7 @@
 //! engine opens the logs of the others.
 
 use proglog::{Clock, Durability, NewRecord, Offset, Options, format::FORMAT_FILE};
-use proglog_host::{Engine, ErrorKind, Mode};
+use proglog_engine::{Engine, ErrorKind, Mode};
 use proglog_tests::{
     cases,
     subject::{Kind, SUBJECTS, Subject},
@@ -192,7 +192,7 @@ fn a_newer_format_is_refused(subject: &dyn Subject) {
     for name in others.into_iter().chain([FORMAT_FILE]) {
         subject.write(name, &[0xa5; 100]);
     }
-    let assert_refused = |call: &dyn Fn() -> proglog_host::Result<()>| {
+    let assert_refused = |call: &dyn Fn() -> proglog_engine::Result<()>| {
         let before = subject.files();
         let error = call().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Io, "{error}");

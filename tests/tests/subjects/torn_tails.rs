@@ -1,7 +1,7 @@
 //! After an unclean stop, the log removes the incomplete batches at the end of the last store, and nothing else.
 
 use proglog::{Clock, NewRecord, Offset, Options, report::IndexState};
-use proglog_host::{ErrorKind, Mode};
+use proglog_engine::{ErrorKind, Mode};
 use proglog_tests::{
     cases,
     schema::{ENTRY_BYTES, Fields, frames, index_of},

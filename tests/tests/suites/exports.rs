@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use proglog_host::{browser_wasm, guest_wasm};
+use proglog_modules::{browser_wasm, guest_wasm};
 use proglog_wasm::abi::Status;
 use wasmparser::{CompositeInnerType, ExternalKind, Parser, Payload, TypeRef};
 

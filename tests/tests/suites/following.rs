@@ -18,7 +18,8 @@ use proglog::{
     Clock, Durability, Error, Log, NewRecord, Next, Offset, Options, Record,
     storage::{FileAccess, FsBackend},
 };
-use proglog_host::{EngineKind, ErrorKind, Mode, open};
+use proglog_engine::{ErrorKind, Mode};
+use proglog_server::{EngineKind, open};
 use proglog_tests::{program, seeds};
 use tempfile::TempDir;
 

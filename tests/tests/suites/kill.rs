@@ -17,8 +17,9 @@ use std::{
 
 use fastrand::Rng;
 use proglog::{Clock, NewRecord, Offset, Options};
+use proglog_engine::{Engine, Mode};
 use proglog_harness::Running;
-use proglog_host::{Engine, EngineKind, Mode, open};
+use proglog_server::{EngineKind, open};
 use proglog_tests::{
     program::{self, durability_beyond_a_kill},
     seeds,

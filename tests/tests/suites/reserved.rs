@@ -8,7 +8,8 @@ use std::{
 };
 
 use proglog::{Clock, Durability, Error, Log, NewRecord, Offset, Options, storage::FsBackend};
-use proglog_host::{Engine, Mode, WasmLog};
+use proglog_engine::{Engine, Mode};
+use proglog_sandbox::WasmLog;
 use tempfile::TempDir;
 
 const SEGMENT_BYTES: u64 = 100_000;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use proglog::{Clock, Durability, GapCause, NewRecord, Next, Offset, Options, Retention};
-use proglog_host::{Engine, ErrorKind, Mode};
+use proglog_engine::{Engine, ErrorKind, Mode};
 use proglog_tests::subject::{MAPPED, SUBJECTS, Subject};
 
 const NOW_MS: u64 = 1_800_000_000_000;

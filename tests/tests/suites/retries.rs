@@ -18,8 +18,9 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use fastrand::Rng;
 use proglog::{Offset, Options};
+use proglog_engine::Mode;
 use proglog_harness::Server;
-use proglog_host::{EngineKind, Mode, open};
+use proglog_server::{EngineKind, open};
 use proglog_tests::{
     program::{self, durability_beyond_a_kill},
     seeds,

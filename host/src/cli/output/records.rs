@@ -4,8 +4,10 @@ use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
 
 use clap::Args;
 use proglog::{Offset, Record};
-use proglog_engine::wire::{RecordView, user_of};
-use proglog_host::Engine;
+use proglog_engine::{
+    Engine,
+    wire::{RecordView, user_of},
+};
 
 use crate::cli::{
     failure::Failure,
@@ -112,7 +114,7 @@ impl RecordWriter {
 
     fn copy_records(
         &mut self,
-        mut records: impl Iterator<Item = proglog_host::Result<Record>>,
+        mut records: impl Iterator<Item = proglog_engine::Result<Record>>,
         next: &mut Offset,
         records_left: &mut u64,
     ) -> Result<(), Failure> {

@@ -2,8 +2,9 @@
 
 use clap::Args;
 use proglog::Options;
-use proglog_host::{
-    ErrorKind, Home, Mode,
+use proglog_engine::{ErrorKind, Mode};
+use proglog_server::{
+    Home,
     metadata::{is_stream, stream_home},
 };
 
@@ -174,7 +175,7 @@ impl ClusterArgs {
 }
 
 /// Returns whether a cluster has this log.
-pub(super) fn exists(home: &Home) -> proglog_host::Result<bool> {
+pub(super) fn exists(home: &Home) -> proglog_engine::Result<bool> {
     match home.open(Mode::Read, Options::new()) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         opened => opened.map(|_| true),

@@ -12,8 +12,8 @@ use proglog::{
     report::Report,
     storage::{Backend, FsBackend},
 };
-use proglog_engine::home::CONFIG_FILE;
-use proglog_host::{CopiedStreams, DirectoryCopy, Engine, ErrorKind, metadata};
+use proglog_engine::{Engine, ErrorKind, home::CONFIG_FILE};
+use proglog_server::{CopiedStreams, DirectoryCopy, metadata};
 
 use crate::cli::{
     failure::Failure,

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use clap::{Arg, Args, ValueEnum};
-use proglog_host::EngineKind;
+use proglog_server::EngineKind;
 
 use super::cluster::ClusterArgs;
 use crate::cli::{cluster::Cluster, failure::Failure, url::url_in};

@@ -3,8 +3,8 @@
 use std::{ops::Range, sync::Mutex};
 
 use proglog::{AppendOptions, GapCause, NewRecord, Offset, Record};
-use proglog_engine::{Subscription, forward, lock, wire::CLOSED_HEADER};
-use proglog_host::{Engine, Home, Result, metadata::check_not_closed};
+use proglog_engine::{Engine, Result, Subscription, forward, lock, wire::CLOSED_HEADER};
+use proglog_server::{Home, metadata::check_not_closed};
 
 /// A stream that refuses writes once it is closed. The engine's own check is not enough: it relies on
 /// the record that closed the stream, which may have been removed.

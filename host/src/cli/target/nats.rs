@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, builder::BoolishValueParser, value_parser};
-use proglog_host::Home;
+use proglog_server::Home;
 
 use crate::cli::{
     failure::Failure,
@@ -58,7 +58,7 @@ impl NatsArgs {
     /// Connects to NATS, and returns the storage location of the log `name`.
     #[cfg(feature = "nats")]
     pub(crate) fn home(&self, servers: &str, name: &str) -> Result<Home, Failure> {
-        let mut options = proglog_host::NatsOptions::default();
+        let mut options = proglog_nats::NatsOptions::default();
         options.monitors.clone_from(&self.nats_monitor);
         options.assume_synced = self.nats_assume_synced;
         options.replicas = self.nats_replicas;
@@ -70,7 +70,7 @@ impl NatsArgs {
         options.credentials.clone_from(&self.nats_credentials);
         options.authorities.clone_from(&self.nats_ca);
         options.certificate = self.nats_cert.clone().zip(self.nats_key.clone());
-        let cluster = proglog_host::NatsCluster::connect(servers, options);
+        let cluster = proglog_nats::NatsCluster::connect(servers, options);
         let home = cluster.and_then(|cluster| Home::nats(&cluster, name));
         home.map_err(Failure::of_options)
     }

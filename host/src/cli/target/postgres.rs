@@ -3,7 +3,7 @@
 use std::{num::NonZero, path::PathBuf, time::Duration};
 
 use clap::Args;
-use proglog_host::{Home, metadata::unescape};
+use proglog_server::{Home, metadata::unescape};
 
 use crate::cli::{failure::Failure, options::parse_duration};
 
@@ -35,8 +35,8 @@ pub(crate) struct PostgresArgs {
 
 #[cfg(feature = "postgres")]
 impl PostgresArgs {
-    fn connect(&self, url: &str) -> Result<proglog_host::PostgresDatabase, Failure> {
-        let mut options = proglog_host::PostgresOptions::default();
+    fn connect(&self, url: &str) -> Result<proglog_postgres::PostgresDatabase, Failure> {
+        let mut options = proglog_postgres::PostgresOptions::default();
         options
             .password_file
             .clone_from(&self.postgres_password_file);
@@ -47,7 +47,7 @@ impl PostgresArgs {
         options.timeout = self.postgres_timeout;
         options.connections_max = self.postgres_connections.unwrap_or(options.connections_max);
         options.schema = self.postgres_schema.clone().unwrap_or(options.schema);
-        proglog_host::PostgresDatabase::connect(url, options).map_err(Failure::of_options)
+        proglog_postgres::PostgresDatabase::connect(url, options).map_err(Failure::of_options)
     }
 
     /// Connects to PostgreSQL, and returns the storage location of the log `name`.

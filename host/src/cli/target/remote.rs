@@ -6,9 +6,12 @@ use proglog::{
     Durability, Offset, Options, Retention,
     maintain::{Compacted, Compaction},
 };
-use proglog_engine::remote::{RemoteStream, StreamList, check_import};
+use proglog_engine::{
+    Copies, Engine, Mode, RemoteAccess, RemoteLog,
+    remote::{RemoteStream, StreamList, check_import},
+};
 use proglog_follow::Destination;
-use proglog_host::{Copies, Engine, Mode, RemoteAccess, RemoteLog, metadata::Truncation};
+use proglog_server::metadata::Truncation;
 use serde_json::Value;
 
 use super::{Capabilities, Pages, Request, Result, Session, Target};

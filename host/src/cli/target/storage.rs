@@ -16,17 +16,18 @@ use proglog::{
     maintain::{Compacted, Compaction},
 };
 use proglog_engine::{
+    Copies, Engine, ErrorKind, Mode,
     home::{CONFIG_FILE, STREAMS},
     native::files_to_read,
     remote::StreamList,
 };
 use proglog_follow::Destination;
-use proglog_host::{
-    Copies, Engine, EngineKind, ErrorKind, Home, Mode,
+use proglog_server::{
+    EngineKind, Home, check_not_unpacking,
     journal::wait_for_stream,
     metadata::{self, DirectStreams, Removal, StreamPath, Truncation},
+    remove_unpacked,
 };
-use proglog_server::{check_not_unpacking, remove_unpacked};
 use serde_json::Value;
 
 use super::{
@@ -150,7 +151,7 @@ impl Storage {
     fn remove<T>(
         &self,
         kind: EngineKind,
-        as_server: impl FnOnce(&DirectStreams, Option<&str>) -> proglog_host::Result<T>,
+        as_server: impl FnOnce(&DirectStreams, Option<&str>) -> proglog_engine::Result<T>,
         alone: impl FnOnce(&dyn Engine) -> Result<T>,
     ) -> Result<T> {
         if let Some((streams, name)) = self.join()? {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use proglog::embed::JournalOwner;
-use proglog_host::journal::{Checkpointed, checkpoint};
+use proglog_server::journal::{Checkpointed, checkpoint};
 
 use super::serve::log_format::log_to_stderr;
 use crate::cli::{

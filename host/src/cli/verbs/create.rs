@@ -7,8 +7,10 @@ use std::{
 
 use clap::Args;
 use proglog::Offset;
-use proglog_engine::{remote::StreamSettings, wire::milliseconds};
-use proglog_host::http::parse_time;
+use proglog_engine::{
+    remote::StreamSettings,
+    wire::{milliseconds, parse_time},
+};
 use serde_json::json;
 
 use crate::cli::{

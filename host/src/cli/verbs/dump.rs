@@ -12,8 +12,7 @@ use proglog::{
     Gap, Offset, Record,
     report::{Damage, Location, Report, SegmentSummary, TornTail},
 };
-use proglog_engine::wire::RecordView;
-use proglog_host::{Engine, ErrorKind};
+use proglog_engine::{Engine, ErrorKind, wire::RecordView};
 use serde::Serialize;
 
 use self::index_file::{Entry, IndexFile, IndexSummary};

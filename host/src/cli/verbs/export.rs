@@ -13,7 +13,7 @@ use proglog::{
     Gap, Offset, Record,
     report::{Location, Report},
 };
-use proglog_host::{Engine, ErrorKind};
+use proglog_engine::{Engine, ErrorKind};
 use serde_json::json;
 
 use self::output::Output;

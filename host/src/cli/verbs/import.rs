@@ -9,8 +9,11 @@ mod summary;
 use std::{collections::HashMap, process::ExitCode, time::Duration};
 
 use proglog::{AppendOptions, Durability, Gap, GapCause, NewRecord, Offset};
-use proglog_engine::wire::{CLOSED_HEADER, check_json};
-use proglog_host::{Engine, Error, ErrorKind, Streams};
+use proglog_engine::{
+    Engine, Error, ErrorKind,
+    wire::{CLOSED_HEADER, check_json},
+};
+use proglog_server::Streams;
 
 pub(super) use self::args::Import;
 use self::{

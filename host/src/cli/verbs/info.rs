@@ -12,7 +12,7 @@ use proglog::{
     Offset,
     report::{Report, SegmentSummary},
 };
-use proglog_host::Engine;
+use proglog_engine::Engine;
 use serde::Serialize;
 
 use crate::cli::{

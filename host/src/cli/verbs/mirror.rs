@@ -10,7 +10,8 @@ use std::{
 };
 
 use clap::{ArgGroup, Args};
-use proglog_host::{EngineKind, ErrorKind, Home, Mirrored, metadata::stray_warnings};
+use proglog_engine::ErrorKind;
+use proglog_server::{EngineKind, Home, Mirrored, metadata::stray_warnings};
 
 use crate::cli::{
     failure::{Done, Failure, exit, exit_code},
@@ -137,7 +138,7 @@ impl Mirror {
         Ok(failed.unwrap_or(exit_code(left_out.get() > 0)))
     }
 
-    fn open(&self) -> Result<proglog_host::Mirror, Failure> {
+    fn open(&self) -> Result<proglog_server::Mirror, Failure> {
         let log = self
             .to
             .as_deref()
@@ -160,7 +161,7 @@ impl Mirror {
             Some(_) => (here, self.clusters.home(cluster, log)?),
             None => (self.clusters.home_with_metadata(cluster, log)?, here),
         };
-        Ok(proglog_host::Mirror::new(from, to, self.sizes.options()))
+        Ok(proglog_server::Mirror::new(from, to, self.sizes.options()))
     }
 }
 

@@ -4,7 +4,7 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
 use proglog::Offset;
-use proglog_host::ErrorKind;
+use proglog_engine::ErrorKind;
 
 use crate::cli::{
     failure::{Done, Failure},

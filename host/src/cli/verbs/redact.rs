@@ -8,7 +8,7 @@ use std::{
 
 use clap::Args;
 use proglog::Offset;
-use proglog_host::{Copies, Error, ErrorKind};
+use proglog_engine::{Copies, Error, ErrorKind};
 use serde_json::json;
 
 use crate::cli::{

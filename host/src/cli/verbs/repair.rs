@@ -8,7 +8,7 @@ use proglog::{
     maintain::{Kept, Lost, Repair as Repaired, SetAside, SetAsideReason},
 };
 use proglog_engine::native::files_to_write;
-use proglog_host::{
+use proglog_server::{
     DirectoryCopy,
     metadata::{self, DamagedFile},
 };

@@ -21,14 +21,14 @@ use std::{
 use axum::http::{HeaderValue, uri::Authority};
 use clap::{Args, Command, builder::BoolishValueParser};
 use proglog::embed::JournalOwner;
+use proglog_engine::{Engine, ErrorKind};
 #[cfg(feature = "tls")]
-use proglog_host::http::{Tls, TlsFiles};
-use proglog_host::{
-    Engine, ErrorKind, StreamLimits, Streams, Tokens,
+use proglog_server::http::{Tls, TlsFiles};
+use proglog_server::{
+    StreamLimits, Streams, Tokens, default_reserve_bytes,
     http::{App, GRACE, Guards, HttpOptions},
     limit_memory,
 };
-use proglog_server::default_reserve_bytes;
 use tokio::{
     net::{TcpListener, TcpSocket, lookup_host},
     runtime::Builder,

@@ -7,8 +7,7 @@ use std::{
 };
 
 use clap::Args;
-use proglog_host::CopiedStreams;
-use proglog_server::{Archived, write_archive};
+use proglog_server::{Archived, CopiedStreams, write_archive};
 use serde_json::json;
 
 use crate::cli::{

@@ -11,8 +11,9 @@ use std::{
 
 use clap::Args;
 use proglog::{Next, Offset, Record};
+use proglog_engine::{Engine, ErrorKind};
 use proglog_follow::{Identity, identity};
-use proglog_host::{Engine, ErrorKind, journal::ask_for_checkpoint};
+use proglog_server::journal::ask_for_checkpoint;
 
 use crate::cli::{
     failure::{Done, Failure},

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, path::PathBuf, process::ExitCode, time::Duratio
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use clap::{ArgGroup, Args};
 use proglog_engine::remote::short_lived_token;
-use proglog_host::{Rights, Token, Tokens};
+use proglog_server::{Rights, Token, Tokens};
 use serde_json::json;
 
 use crate::cli::{

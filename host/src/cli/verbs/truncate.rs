@@ -4,11 +4,8 @@ use std::{ops::Range, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Args;
 use proglog::{Offset, Retention, report::SegmentSummary};
-use proglog_engine::wire::CLOSED_HEADER;
-use proglog_host::{
-    Engine, ErrorKind,
-    metadata::{Truncation, check_truncation},
-};
+use proglog_engine::{Engine, ErrorKind, wire::CLOSED_HEADER};
+use proglog_server::metadata::{Truncation, check_truncation};
 
 use super::redact::name_the_flag;
 use crate::cli::{

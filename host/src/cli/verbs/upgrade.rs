@@ -11,7 +11,7 @@ use proglog::{
     report::{Damage, IndexState, TornTail},
 };
 use proglog_engine::native::{files_to_write, open_to_read};
-use proglog_host::DirectoryCopy;
+use proglog_server::DirectoryCopy;
 use serde::Serialize;
 
 use self::book::{BookLog, FoundIndex, Missing, Orphan};
@@ -107,7 +107,7 @@ impl Outcome<'_> {
 impl Upgrade {
     pub(crate) fn run(&self) -> Done {
         let target = self.engine.files(&self.dir)?;
-        proglog_host::journal::wait_for_stream(target.path())?;
+        proglog_server::journal::wait_for_stream(target.path())?;
         let source = BookLog::open(target.path())?;
         let found = &source.found;
         let mut copy = begin_copy(target.path(), &self.dest)?;

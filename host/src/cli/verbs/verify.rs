@@ -12,7 +12,7 @@ use proglog::{
     Offset,
     report::{Report, TornTail},
 };
-use proglog_host::metadata::{self, DamagedFile};
+use proglog_server::metadata::{self, DamagedFile};
 use serde::Serialize;
 
 use crate::cli::{

@@ -11,8 +11,9 @@ use axum::{
     http::{HeaderMap, Request, StatusCode},
 };
 use proglog::Options;
-use proglog_host::{
-    Engine, EngineKind, Mode, StreamLimits, Streams,
+use proglog_engine::{Engine, Mode};
+use proglog_server::{
+    EngineKind, StreamLimits, Streams,
     http::{App, Guards, HttpOptions},
     open,
 };

@@ -11,7 +11,7 @@ use proglog::{
     maintain::{Compacted, Compaction},
     report::{Location, Report, SegmentSummary},
 };
-use proglog_host::{Engine, Error, Records, Result, Subscription};
+use proglog_engine::{Engine, Error, Records, Result, Subscription};
 
 pub(crate) type Failure = fn() -> proglog::Error;
 pub(crate) type Failing = Arc<Mutex<Option<Failure>>>;

@@ -4,7 +4,7 @@ use std::{ops::ControlFlow, thread};
 
 use proglog::Options;
 use proglog_harness::{Server, wait_until};
-use proglog_host::Mirror;
+use proglog_server::Mirror;
 use serde_json::{Value, json};
 
 use super::{admin_token, bearer, join};

@@ -1,8 +1,8 @@
 //! Joined servers erase a removed stream that has forks, and agree on a stream's changed settings.
 
 use proglog::Options;
+use proglog_engine::Mode;
 use proglog_harness::{Server, wait_until};
-use proglog_host::Mode;
 use serde_json::json;
 
 use super::join;

@@ -10,8 +10,9 @@ use std::{
 
 use fastrand::Rng;
 use proglog::{GapCause, Offset, Options, Record};
+use proglog_engine::{ErrorKind, Mode};
 use proglog_harness::Server;
-use proglog_host::{ErrorKind, Home, Mirror, Mode};
+use proglog_server::{Home, Mirror};
 use proglog_tests::{program::proglog, seeds};
 use tempfile::tempdir;
 

@@ -4,8 +4,9 @@ use std::{ops::ControlFlow, path::Path, process::Command};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use proglog::{Log, NewRecord, Offset, Options, Record};
+use proglog_engine::{ErrorKind, Mode};
 use proglog_harness::Server;
-use proglog_host::{EngineKind, ErrorKind, Home, Mirror, Mode};
+use proglog_server::{EngineKind, Home, Mirror};
 use serde_json::json;
 use tempfile::tempdir;
 
@@ -31,7 +32,7 @@ pub(super) fn local(path: &Path) -> Home {
     Home::directory(EngineKind::Native, path)
 }
 
-pub(super) fn catch_up(mirror: &mut Mirror) -> proglog_host::Result<()> {
+pub(super) fn catch_up(mirror: &mut Mirror) -> proglog_engine::Result<()> {
     mirror.catch_up(&mut |_| ControlFlow::Continue(()))
 }
 

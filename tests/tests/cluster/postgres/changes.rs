@@ -9,7 +9,7 @@ use std::{
 
 use proglog::Options;
 use proglog_harness::{Server, wait_until};
-use proglog_host::Mirror;
+use proglog_server::Mirror;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

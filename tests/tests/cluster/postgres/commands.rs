@@ -7,8 +7,8 @@ use std::{
 };
 
 use proglog::{NewRecord, Options};
+use proglog_engine::{ErrorKind, Mode};
 use proglog_harness::{Running, wait_until};
-use proglog_host::{ErrorKind, Mode};
 use proglog_tests::program::proglog;
 use serde_json::json;
 

@@ -9,8 +9,10 @@ use std::{
 };
 
 use proglog::{NewRecord, Offset, Options};
+use proglog_engine::{Engine, ErrorKind, Mode};
 use proglog_harness::wait_until;
-use proglog_host::{Engine, ErrorKind, Home, Mode, PostgresDatabase, PostgresOptions};
+use proglog_postgres::{PostgresDatabase, PostgresOptions};
+use proglog_server::Home;
 
 use super::{
     Postgres,
@@ -358,8 +360,9 @@ fn a_mirror_repeats_redactions() {
     let original = serve_directory(directory.path());
     original.ok("PUT /v1/stream/a", "[1,2,3]");
     original.ok("POST /", r#"{"record":{"value":"eA=="}}"#);
-    let from = proglog_host::Home::directory(proglog_host::EngineKind::Native, directory.path());
-    let mut mirror = proglog_host::Mirror::new(from, postgres.home("shop"), Options::new());
+    let from =
+        proglog_server::Home::directory(proglog_server::EngineKind::Native, directory.path());
+    let mut mirror = proglog_server::Mirror::new(from, postgres.home("shop"), Options::new());
     let mut copy = || {
         mirror
             .catch_up(&mut |_| std::ops::ControlFlow::Continue(()))
@@ -380,12 +383,12 @@ fn a_mirror_back_repeats_the_redactions_of_the_top_log() {
     let original = serve(&postgres, "--dir shop");
     original.ok("POST /", r#"{"record":{"value":"eA=="}}"#);
     original.ok("POST /", r#"{"record":{"value":"eQ=="}}"#);
-    let to = proglog_host::Home::directory(proglog_host::EngineKind::Native, directory.path());
-    let mut mirror = proglog_host::Mirror::new(postgres.home("shop"), to.clone(), Options::new());
+    let to = proglog_server::Home::directory(proglog_server::EngineKind::Native, directory.path());
+    let mut mirror = proglog_server::Mirror::new(postgres.home("shop"), to.clone(), Options::new());
     let mut copy = || {
         let go_on = &mut |_| std::ops::ControlFlow::Continue(());
         mirror.catch_up(go_on).unwrap();
-        values(&*to.open(proglog_host::Mode::Read, Options::new()).unwrap())
+        values(&*to.open(proglog_engine::Mode::Read, Options::new()).unwrap())
     };
     assert_eq!(copy(), "xy");
     original.ok("DELETE /v1/records?offset=0", "");

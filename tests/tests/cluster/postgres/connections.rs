@@ -2,12 +2,13 @@
 
 use std::{fs, process::Command, thread};
 
-use proglog_host::{ErrorKind, PostgresDatabase, PostgresOptions};
+use proglog_engine::ErrorKind;
+use proglog_postgres::{PostgresDatabase, PostgresOptions};
 
 use super::Postgres;
 use crate::store::{Store, serve};
 
-pub(super) fn connect(url: &str) -> proglog_host::Result<()> {
+pub(super) fn connect(url: &str) -> proglog_engine::Result<()> {
     PostgresDatabase::connect(url, PostgresOptions::default()).map(drop)
 }
 

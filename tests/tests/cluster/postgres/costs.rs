@@ -160,7 +160,7 @@ fn a_commit_reads_no_other_logs_and_updates_no_index() {
     let postgres = Postgres::shared();
     postgres
         .home("log")
-        .open(proglog_host::Mode::Write, proglog::Options::new())
+        .open(proglog_engine::Mode::Write, proglog::Options::new())
         .unwrap();
     let store = "SELECT outcome FROM proglog.check_epoch(NULL, true) epoch, proglog.logs, proglog.change(epoch, 0, ARRAY[epoch], \
         ARRAY[id], ARRAY[version], '{use}', '{1}', '{0}', '{1}', '{1}', '{1}', '{}', '{}', '{}', '{}', '{}', '{}') WHERE server = 'log'";

@@ -84,7 +84,7 @@ fn servers_are_listed_and_erased() {
     let options = proglog::Options::new().segment_bytes_max(1);
     let large = postgres
         .home("shop/streams/s0")
-        .open(proglog_host::Mode::Write, options);
+        .open(proglog_engine::Mode::Write, options);
     large
         .unwrap()
         .append_batch(&vec![proglog::NewRecord::new("1"); 5000])

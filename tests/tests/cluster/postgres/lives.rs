@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, ops::ControlFlow, thread};
 
 use proglog::Options;
 use proglog_harness::Server;
-use proglog_host::Mirror;
+use proglog_server::Mirror;
 
 use super::{
     Postgres,

@@ -1,8 +1,8 @@
 //! Failovers and restores that lose commits under running servers, and restarts that lose none.
 
 use proglog::{NewRecord, Options};
+use proglog_engine::Mode;
 use proglog_harness::{Server, wait_until};
-use proglog_host::Mode;
 use serde_json::{Value, json};
 
 use super::{

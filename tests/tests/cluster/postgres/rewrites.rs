@@ -6,8 +6,9 @@ use std::{
 };
 
 use proglog::{Clock, NewRecord, Offset, Options, maintain::Compaction};
+use proglog_engine::{Engine, Mode};
 use proglog_harness::{Server, wait_until};
-use proglog_host::{Engine, EngineKind, Home, Mode};
+use proglog_server::{EngineKind, Home};
 use serde_json::{Value, json};
 
 use super::Postgres;

@@ -14,7 +14,8 @@ use proglog::{
     Clock, Error, Log, Offset, Options, Record,
     storage::{FileAccess, FsBackend},
 };
-use proglog_host::{Engine, ErrorKind, Mode, WasmLog};
+use proglog_engine::{Engine, ErrorKind, Mode};
+use proglog_sandbox::WasmLog;
 
 use super::{
     End, Kind,

@@ -4,7 +4,7 @@ use std::{path::Path, thread, time::Duration};
 
 use fastrand::Rng;
 use proglog::{Clock, Durability, NewRecord, Offset, Options};
-use proglog_host::Engine;
+use proglog_engine::Engine;
 
 use super::{
     Kind,

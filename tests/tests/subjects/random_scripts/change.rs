@@ -2,7 +2,7 @@
 
 use fastrand::Rng;
 use proglog::{GapCause, Offset, maintain::Compaction};
-use proglog_host::{Engine, Error, ErrorKind, Result};
+use proglog_engine::{Engine, Error, ErrorKind, Result};
 use proglog_tests::{
     model::{Model, Outcome},
     script::Session,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use proglog::{Next, Offset, Record};
-use proglog_host::{Engine, ErrorKind, Records, Subscription};
+use proglog_engine::{Engine, ErrorKind, Records, Subscription};
 use proglog_tests::model::Contents;
 
 /// A scan and a subscription of one log. Each must return the next record that the log has at the time of the call.

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, num::NonZero, thread, time::Duration};
 
 use fastrand::Rng;
 use proglog::{Durability, Log, Offset, Options, Record, Retention, Verify};
-use proglog_host::{Engine, ErrorKind, Mode, Result};
+use proglog_engine::{Engine, ErrorKind, Mode, Result};
 use proglog_tests::{
     model::{Contents, Model},
     script::Session,

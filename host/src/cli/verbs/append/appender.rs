@@ -3,9 +3,11 @@
 use std::{ops::Range, process::ExitCode, time::Duration};
 
 use proglog::{AppendOptions, Durability, NewRecord, Offset};
-use proglog_engine::wire::{check_json, without_bom};
+use proglog_engine::{
+    Engine, Error, ErrorKind,
+    wire::{check_json, without_bom},
+};
 use proglog_follow::has_cr_line_ends;
-use proglog_host::{Engine, Error, ErrorKind};
 
 use super::{
     args::Append,

@@ -3,8 +3,8 @@
 use std::{mem, ops::Range, process::ExitCode, time::Duration};
 
 use proglog::Offset;
+use proglog_engine::ErrorKind;
 use proglog_follow::{Caller, Destination, Session, Settings};
-use proglog_host::ErrorKind;
 
 use super::args::Append;
 use crate::cli::{

@@ -7,7 +7,7 @@ use std::{
 };
 
 use proglog::Offset;
-use proglog_host::{Error, Result};
+use proglog_engine::{Error, Result};
 
 use crate::cli::{failure::Failure, output::progress::Progress, signals::Stopped};
 

@@ -3,7 +3,7 @@
 use std::iter::Peekable;
 
 use proglog::{Offset, ProducerLast, Record};
-use proglog_host::{Engine, Result};
+use proglog_engine::{Engine, Result};
 
 use crate::cli::{output::progress::Progress, signals::Stopped, skip_damaged::SkipDamaged};
 

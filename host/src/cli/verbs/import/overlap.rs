@@ -2,7 +2,7 @@
 //! and are skipped.
 
 use proglog::{Gap, GapCause, Offset};
-use proglog_host::{Engine, Error, ErrorKind};
+use proglog_engine::{Engine, Error, ErrorKind};
 
 use crate::cli::{
     exchange::{CopiedRecord, continues},

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use proglog::{Gap, Offset};
-use proglog_host::Engine;
+use proglog_engine::Engine;
 
 use super::{args::Import, overlap::Overlap};
 use crate::cli::{

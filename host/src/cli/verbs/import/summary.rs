@@ -1,6 +1,6 @@
 //! The summary and the error messages of `proglog import`.
 
-use proglog_host::{Error, ErrorKind, http::kind_name};
+use proglog_engine::{Error, ErrorKind, wire::kind_name};
 use serde_json::json;
 
 use super::state::Importer;

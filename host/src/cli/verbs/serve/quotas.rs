@@ -1,7 +1,7 @@
 //! The options of `proglog serve` that limit tenants.
 
 use clap::Args;
-use proglog_host::{Quota, Quotas};
+use proglog_server::{Quota, Quotas};
 
 use crate::cli::options::parse_bytes;
 

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use proglog::{Options, Retention};
-use proglog_host::WriteRules;
-use proglog_server::segment_bytes_for;
+use proglog_server::{WriteRules, segment_bytes_for};
 
 use crate::cli::options::{parse_bytes, parse_duration};
 

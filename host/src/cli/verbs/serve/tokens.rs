@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
-use proglog_host::{IdentityProvider, ProviderKeys, Rights, Tokens};
+use proglog_server::{IdentityProvider, ProviderKeys, Rights, Tokens};
 
 use crate::cli::{failure::Failure, output::note};
 

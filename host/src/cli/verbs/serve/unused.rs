@@ -3,7 +3,7 @@
 use std::{env, net::SocketAddr, sync::Arc};
 
 use clap::Command;
-use proglog_host::Streams;
+use proglog_server::Streams;
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{SWEEP_EVERY, Serve};

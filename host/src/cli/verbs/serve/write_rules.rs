@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use proglog_host::WriteRules;
+use proglog_server::WriteRules;
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Authors and checks")]

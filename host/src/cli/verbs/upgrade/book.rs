@@ -16,8 +16,7 @@ use proglog::{
     report::{IndexState, Report},
     storage::{Access, Backend, FsBackend, FsFile},
 };
-use proglog_engine::native::files_to_read;
-use proglog_host::ErrorKind;
+use proglog_engine::{ErrorKind, native::files_to_read};
 use serde::Serialize;
 
 use crate::cli::{failure::Failure, input::read_at, target::directory::require_directory};
@@ -259,7 +258,7 @@ fn open_without(directory: &Path, hidden: Vec<String>) -> Result<Log<BookFiles>,
     let opened = files_to_read(directory).and_then(|files| {
         Log::open_read_only_on(BookFiles { files, hidden }, Options::new().as_stored())
     });
-    opened.map_err(|error| match proglog_host::Error::from(error) {
+    opened.map_err(|error| match proglog_engine::Error::from(error) {
         // The options are valid, so this error means that the directory has no log.
         error if error.kind() == ErrorKind::InvalidArgument => {
             Failure::no_log(directory).needing_log(directory)
