@@ -141,8 +141,7 @@ export class Pushing {
     for (let receipt; (receipt = receipts.at(-1)); ) {
       const last = yield* this.#find(receipt.id);
       if (last && last.sequence >= receipt.sequence) break;
-      // Confirm the loss: a search of the log at `/` also misses records that were removed on purpose. An older server
-      // cannot distinguish the two cases.
+      // Confirm the loss: a search of the log at `/` also misses records that were removed on purpose.
       const answer = yield* this.#confirm(receipt);
       if (!isLoss(answer) && (lastIn(answer)?.sequence ?? -1n) >= receipt.sequence) break;
       const [n, from] = [indexOf(sources, receipt), last ? last.sequence + 1n : receipt.first];

@@ -94,8 +94,6 @@ export class Sending {
     for (let position = 0, attempts = 1; ; attempts++) {
       const body = frames.subarray(position, position + partBytes);
       const answer = yield* this.#post({ ...request, body, part: { last, position, bytes } });
-      // An older server rejects a part as truncated frames, so send everything in one request.
-      if (position === 0 && answer.status === 400) return yield* this.#post({ ...request, body: frames });
       if (answer.status !== 202) return position === 0 ? this.#unlessTooLarge(answer, partBytes) : answer;
       // Continue from the server's position, because it may already have later parts from a failed attempt.
       const received = Number(numberIn(answer, "received"));

@@ -244,18 +244,6 @@ test("a long input of a tool is replayed in one piece, also beside another tool'
   await run.end();
 });
 
-test("an answer of a backend of version 0.3.0 can be resumed and stopped", async () => {
-  const app = new App();
-  const list = `answers/${await digest(JSON.stringify(["alice", app.id]))}`;
-  await ask("PUT", `stream/${list}/old`, [{ type: "start", messageId: "m" }, START, delta("a")]);
-  await ask("PUT", `stream/${list}`, [`${list}/old`]);
-  const chat = app.open();
-  const resumed = chat.resumeStream();
-  await until(() => textOf(chat.lastMessage) === "a");
-  await Promise.all([app.transport.stop(app.id), resumed]);
-  assert.deepEqual([chat.status, await app.newTransport().reconnectToStream({ chatId: app.id })], ["ready", null]);
-});
-
 test("no id reaches another user's answer, a page's token only reads, and a missing answer is not resumed", async () => {
   const app = new App();
   app.id = "x/y";

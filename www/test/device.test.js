@@ -382,14 +382,6 @@ test("a token at its limit does not keep replicas with other tokens from the liv
   assert.ok(refusals > 0);
 });
 
-test("a server that takes one token for each request gets a connection for each", async (t) => {
-  const follows = watchFollows(t);
-  intercept(t, (_, { body }) => (`${body}`.includes('"list"') ? new Response('{"error":"unknown field `list`"}', { status: 400 }) : undefined));
-  const replicas = await Promise.all([0, 1].map(async (n) => open(`old/${n}`, "old", { token: await tokenFor(rightsTo(`old/${n}`)) })));
-  await Promise.all(replicas.map((replica) => (replica.append("edit"), replica.settled())));
-  await until(() => `${follows().map(({ streams }) => Object.keys(streams)).sort()}` === "old/0,old/1");
-});
-
 test("large downloads run two at a time, delay no other stream, and go on while replicas open and close", async (t) => {
   const names = ["photos/0", "photos/1", "photos/2"];
   for (const name of names) await ask("PUT", `stream/${name}`, ["x".repeat(90_000)]);

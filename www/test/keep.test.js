@@ -163,8 +163,8 @@ test("a new device gets every note, and a later start costs only what has change
   assert.deepEqual([filesWith("all", "outside"), (await visit("all")).kept], [[], 63]);
 });
 
-for (const name of ["current", "earlier"]) {
-  test(`small notes from the ${name} server share a log until they are written to or grow`, async (t) => {
+for (const name of ["batched", "single"]) {
+  test(`small notes from ${name} downloads share a log until they are written to or grow`, async (t) => {
     for (const note of ["plain", "gaps", "summary", "grown"]) await ask("PUT", `stream/${name}/${note}`, ["a", "b", "c", "d"]);
     for (const offset of [0, 2]) await ask("DELETE", `records/${name}/gaps?offset=${offset}`);
     const writer = await open(`${name}/summary`, `${name}-writer`);
@@ -175,10 +175,10 @@ for (const name of ["current", "earlier"]) {
     const routes = new Set();
     intercept(t, (url, { body }) => {
       routes.add(new URL(url).pathname.split("/")[2]);
-      return name === "earlier" && `${body}`.includes('"once"') ? new Response("unknown field `once`", { status: 400 }) : undefined;
+      return name === "single" && `${body}`.includes('"once"') ? new Response("too large", { status: 413 }) : undefined;
     });
     await visit(name);
-    if (name === "current") assert.deepEqual([...routes], ["token", "changes", "follow"]);
+    if (name === "batched") assert.deepEqual([...routes], ["token", "changes", "follow"]);
 
     const [plain, grown] = [await open(`${name}/plain`, name), await open(`${name}/grown`, name)];
     await ask("POST", `stream/${name}/plain`, ["e", "secret", "f", "last secret"]);

@@ -99,7 +99,7 @@ export class Connection {
     const [link, { signal }] = [this.#link, (this.#request = new AbortController())];
     [this.#followers, this.#isPartial, this.#next, this.#unwantedMs] = [new Map(followers.map((one) => [one.stream, one])), false, undefined, Infinity];
     const first = signerOf(followers);
-    const [{ isOld }, isSlow] = [link, first.isLarge || first.isDownload()];
+    const isSlow = first.isLarge || first.isDownload();
     const slots = first.isLarge ? (first.isDownload() ? link.background : link.downloads) : undefined;
     /** @type {any[]} */
     const notices = [];
@@ -112,7 +112,7 @@ export class Connection {
     };
     const request = () => {
       if (!this.#silence) this.#watch();
-      const body = bodyOf(followers, first, isOld);
+      const body = bodyOf(followers, first);
       return hedged(signal, () => link.hurry.isOn && !isSlow, (signal, win) => {
         return first.remote.request("follow", { method: "POST", body }, undefined, signal, (piece) => win() && piece.length > 0 && take(piece));
       });
@@ -122,11 +122,6 @@ export class Connection {
       if (signal.aborted) return;
       if (answer.status === 404) throw failure(answer, "it is too old for replicas, or no `proglog serve`; upgrade it, or check the URL");
       if (answer.status === 401) return this.#refuse(first.token, failure(answer).reason);
-      if (answer.status === 400 && !isOld && /unknown field/.test(answer.text)) {
-        link.isOld = true;
-        this.end();
-        return link.plan(0);
-      }
       if (DELAYING.includes(answer.status)) first.token.delays++;
       checked(answer);
       if (!isHeard) throw new Passing("the server sends no events; check the URL, and that no proxy holds them back");
@@ -188,7 +183,7 @@ export class Connection {
   }
 
   /**
-   * Schedules a reconnect. An error resets `link.isOld`, because the server may have been upgraded.
+   * Schedules a reconnect.
    *
    * @param {unknown} error undefined if the response ended normally
    */
@@ -196,7 +191,6 @@ export class Connection {
     const [followers, hasNext] = [[...this.#followers.values()], this.#next];
     this.end();
     if (followers.length === 0) return hasNext && this.#link.plan(0);
-    this.#link.isOld &&= !error;
     for (const follower of followers) {
       follower.cursor = undefined;
       if (error) follower.fail(error);
@@ -219,13 +213,11 @@ function signerOf(followers) {
 /**
  * @param {Follower[]} followers
  * @param {Follower} first the follower whose token authorizes the request
- * @param {boolean} isOld
  */
-function bodyOf(followers, first, isOld) {
+function bodyOf(followers, first) {
   const list = followers.map((follower) => {
     const { stream, token: { text } } = follower;
     return { stream, offset: (follower.cursor ??= follower.begin()), token: text === first.token.text ? undefined : text || undefined };
   });
-  if (isOld) return JSON.stringify({ format: "frames", streams: Object.fromEntries(list.map(({ stream, offset }) => [stream, offset])) });
   return JSON.stringify({ format: "frames", list, bytesMax: first.isLarge ? undefined : NOTICE_BYTES_MAX });
 }

@@ -1,5 +1,5 @@
 // Downloads many small replicas of a kept prefix with one request, into the shared log. Anything unusual, such as a large
-// or missing stream, or a server of an earlier version, is left to a drain.
+// or missing stream, or a refused request, is left to a drain.
 
 import { Passing } from "../answer.js";
 import { fromBase64 } from "../base64.js";

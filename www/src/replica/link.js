@@ -29,8 +29,6 @@ export class Link {
   /** For large streams that a device downloads, so that they do not hold up the open ones. */
   background = new Slots(1);
   uploads = new Slots(LARGE_AT_ONCE);
-  /** Whether the server is an older version that accepts only one token per request. */
-  isOld = false;
   /** In order of arrival. At a server limit, open replicas have priority, and then earlier followers. @type {Set<Follower>} */
   #followers = new Set();
   /** @type {Map<string, Connection>} */
@@ -95,7 +93,7 @@ export class Link {
       if (++count > STREAMS_MAX || (bytes += token.text?.length ?? 0) > TOKENS_BYTES_MAX) [live, count, bytes] = [live + 1, 1, 0];
       // Give an overlong stream name its own connection, because the server would reject the whole request.
       const isInvalid = stream.length > NAME_BYTES_MAX / 3 && new TextEncoder().encode(stream).length > NAME_BYTES_MAX;
-      const key = isLarge || isInvalid ? `alone ${stream}` : `${follower.isDownload() ? "downloads" : "live"} ${live} ${this.isOld ? token.text : ""}`;
+      const key = isLarge || isInvalid ? `alone ${stream}` : `${follower.isDownload() ? "downloads" : "live"} ${live}`;
       if (!groups.get(key)?.push(follower)) groups.set(key, [follower]);
     }
     return groups;

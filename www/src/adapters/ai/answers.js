@@ -176,8 +176,6 @@ export class Answers {
     await turns.read();
     const { running } = turns.recorded;
     if (running && (wanted ?? running.turn) === running.turn) await turns.stop(running.turn);
-    const released = turns.offset ? undefined : await releasedAnswer(turns);
-    if (released) await abort(turns.server, released);
   }
 
   /** Creates the stream of a turn's pieces, unless it exists. @param {Turns} turns @param {string} turn */
@@ -299,10 +297,10 @@ export class Answers {
   async #latest(turns, user) {
     await turns.read();
     const { lastTurn } = turns.recorded;
-    const pieces = lastTurn ? `${turns.prefix}/${lastTurn.turn}` : await releasedAnswer(turns);
-    const head = pieces && (await turns.server.request("HEAD", `stream/${pieces}`, { allowed: [404] }));
-    if (!head || !head.ok) return undefined;
-    const storedMs = !lastTurn ? (head.headers.has("stream-closed") ? 0 : undefined) : this.#history === "proglog" ? lastTurn.end?.ms : lastTurn.storedMs;
+    if (!lastTurn) return undefined;
+    const pieces = `${turns.prefix}/${lastTurn.turn}`;
+    if (!(await turns.server.request("HEAD", `stream/${pieces}`, { allowed: [404] })).ok) return undefined;
+    const storedMs = this.#history === "proglog" ? lastTurn.end?.ms : lastTurn.storedMs;
     return { ...(await this.#grant(turns, user, pieces)), storedMsAgo: storedMs === undefined ? undefined : Date.now() - storedMs };
   }
 
@@ -383,10 +381,4 @@ async function isOutdated(turns, sent, wishes) {
 function recordsOf(chat, { drops, sets }, turn) {
   const adds = sets.map((it) => it.id).filter((id) => !chat.message(id));
   return [{ ...turn, after: chat.messages.at(-1)?.id, drops: drops.map((it) => it.id), adds }, ...sets.map((it) => chat.recordOf(it))];
-}
-
-/** Finds the latest answer of a backend of version 0.3.0, which lists a chat's answers in the stream `answers/HASH`. @param {Turns} turns @returns {Promise<string | undefined>} */
-async function releasedAnswer({ server, prefix }) {
-  const { ok, text } = await server.request("GET", `stream/${prefix}?last=1`, { allowed: [404] });
-  return ok ? JSON.parse(text)[0] : undefined;
 }

@@ -81,7 +81,7 @@ export class Server {
    * @param {{ keepsFirst?: boolean }} [how] `keepsFirst` leaves the stream with its first record, if the server can truncate it
    */
   async erase(stream, { keepsFirst = false } = {}) {
-    // Servers up to 0.3.0 cannot erase the files of a deleted stream, so cut it first.
+    // Truncate first, so that an interruption leaves no text in the deleted stream.
     const { status } = await this.request("DELETE", `records/${stream}?after=0`, { allowed: [400, 404, 501] });
     if (!keepsFirst || [400, 501].includes(status)) await this.request("DELETE", `stream/${stream}`, { allowed: [404] });
     await this.request("DELETE", `removed/${stream}`, { allowed: [404] });
