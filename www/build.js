@@ -12,7 +12,7 @@ const GZIPPED_BYTES = 155_000;
 /** How many bytes larger than `GZIPPED_BYTES` the module may be. If you raise either number, say why in the commit. */
 const GROWTH_BYTES_MAX = 15_000;
 /** How many more bytes, gzipped, a page may load for a replica than for a log. */
-const REPLICA_BYTES_MAX = 34_000;
+const REPLICA_BYTES_MAX = 33_700;
 
 /** The wasm features that the compiler uses. Every browser with OPFS sync access handles has them. */
 const FEATURES = [

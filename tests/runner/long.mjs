@@ -37,7 +37,7 @@ export const LONG_RUST = [
  * @type {[string, Lengths][]}
  */
 export const LONG_NODE = [
-  ["search", { SEEDS: 20, EARLIER_SEEDS: 5, POSTGRES_SEEDS: 5 }],
+  ["search", { SEEDS: 20, POSTGRES_SEEDS: 5 }],
   ["turns-search", { SEEDS: 20 }],
   ["package", { KILL_ROUNDS: 100 }],
   ["adapters", { SEEDS: 20 }],

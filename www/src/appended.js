@@ -15,7 +15,7 @@ import { LENGTH_BYTES, decodeFrame, decodeFrames, encodeBatch, readVarints } fro
  * @property {number} promise
  * @property {bigint} expected
  * @property {Producer | undefined} producer
- * @property {bigint | undefined} [lastSequence] the sequence of the last record; tabs of earlier versions omit it
+ * @property {bigint | undefined} [lastSequence] the sequence of the last record; an append that an earlier version has saved lacks it
  * @property {boolean} [isNumberedByTab] whether the producer is the tab's own, which repeats a sequence only in a retry
  * @property {bigint} [sentAt]
  * @property {string} [sender]

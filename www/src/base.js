@@ -436,8 +436,7 @@ export class LogBase {
    */
   async redact(offset) {
     offset = checkOffset(offset);
-    // A leader of version 0.6.0 or earlier returns nothing.
-    return (await this.#change("redact", offset)) ?? false;
+    return this.#change("redact", offset);
   }
 
   /**

@@ -117,3 +117,8 @@ export function newerFormat(log) {
 export function camelCase(name) {
   return name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
 }
+
+/** Returns the error for a tab that cannot share a log with another version. */
+export function tooOld() {
+  return new ProglogError("Unavailable", "a tab has a version of proglog before 0.7.0, which is too old to share storage; reload all tabs of this site");
+}

@@ -12,10 +12,7 @@ import { within } from "./waiting.js";
 
 /** Appends are saved only if their total size is within this limit, because localStorage is small and slow. */
 const BYTES_MAX = 32 << 10;
-/**
- * The kinds of localStorage keys. Version 0.2.0 writes "kept". Later versions write "left" to hide their appends from
- * 0.2.0, which would retry them concurrently and store duplicates.
- */
+/** The kinds of localStorage keys. Only version 0.2.0 wrote "kept". */
 const KINDS = /** @type {const} */ (["left", "kept"]);
 
 /**

@@ -1,7 +1,7 @@
 // Tracks a log's last known offsets, and lets callers wait for a change. The base of `Tab` in tabs.js and `OwnCalls` in node.js.
 
 /**
- * `reopenings` counts how often the leader has reopened the log after a failed write. Versions up to 0.6.0 omit it.
+ * `reopenings` counts how often the leader has reopened the log after a failed write.
  *
  * @typedef {import("./base.js").Offsets & { revision?: number, reopenings?: number }} Offsets
  */
@@ -11,7 +11,7 @@ export class KnownOffsets {
   offsets = { lowestOffset: 0n, nextOffset: 0n, durableOffset: 0n };
   /** One entry per truncation: the log's next offset after it. @type {bigint[]} */
   ends = [];
-  /** Changes whenever records may have been removed. A leader of an earlier version reports none. @type {number | undefined} */
+  /** Changes whenever records may have been removed. @type {number | undefined} */
   revision;
   /** One callback per waiting caller. Passing an error rejects the wait. @type {Set<(error?: Error) => void>} */
   watchers = new Set();

@@ -3,18 +3,13 @@
 // A phone suspends a hidden tab without an event, and the tab keeps its locks. So a hidden leader holds the *files lock*
 // only while it has files open. It keeps the *log's lock*, and with it its connections and all that it has in memory. A
 // worker that gets the files lock steals the log's lock, and the former leader drops its state when it wakes.
-//
-// Versions up to 0.3.0 know only the log's lock, and it is never stolen from them.
 
 import { holderOf, newId, scope } from "./scope.js";
 import { pause } from "./waiting.js";
 
-/** Begins the id of each worker whose lock may be stolen. */
+/** Begins the id of each worker that respects the files lock. Workers of older releases could go on writing after a theft. */
 const STEALABLE = "rests-";
 const AGAIN_MS = 20;
-const HANDED_OVER_MS = 300;
-/** How often a visible tab checks whether the leader is still of an earlier version. */
-const EARLIER_AGAIN_MS = 1000;
 
 /** The id by which the tabs know this worker. */
 export const workerId = STEALABLE + newId();
@@ -130,20 +125,19 @@ export class LeaderLock {
     return { locks, isOwn };
   }
 
-  async #hasEarlierWorkers() {
+  async #areAllStealable() {
     const [{ held = [] }, workers] = [await navigator.locks.query(), scope(this.#name, "worker", "")];
-    return held.some(({ name = "" }) => name.startsWith(workers) && !name.startsWith(workers + STEALABLE));
+    return held.every(({ name = "" }) => !name.startsWith(workers) || name.startsWith(workers + STEALABLE));
   }
 
   /** Makes sure of the log's lock, and waits until the files are not needed. Returns the delay before the next attempt. */
   async #holdFiles() {
     const [wasHeld, workers] = [this.#isHeld, scope(this.#name, "worker", STEALABLE)];
-    // A leader that is not suspended may be handing over to a tab of an earlier version right now.
-    if (!wasHeld && (await this.#hasEarlierWorkers()) && !this.#isHeld) await pause(HANDED_OVER_MS, this.#change.signal);
+    const maySteal = !wasHeld && (await this.#areAllStealable());
     const { locks, isOwn } = await this.#holder();
     if (!this.#wantsFiles || this.#isHeld !== wasHeld) return 0;
     if (!wasHeld) {
-      if (isOwn || !locks.some((lock) => lock.startsWith(workers))) return locks.length > 0 ? EARLIER_AGAIN_MS : AGAIN_MS;
+      if (isOwn || !maySteal || !locks.some((lock) => lock.startsWith(workers))) return AGAIN_MS;
       this.#queue.abort();
       this.#request({ steal: true });
       while (!this.#isHeld && !this.#isEnded) await pause(undefined, this.#change.signal);

@@ -379,11 +379,11 @@ export class OpenLog {
    * Removes the segments before the one that contains `offset`, if that offset still belongs to the source `id`.
    *
    * @param {bigint} offset
-   * @param {Uint8Array} [id] omitted by tabs that run an earlier package version
+   * @param {Uint8Array} id
    */
   async removeSegmentsBelow(offset, id) {
     const sources = await this.#sources.list();
-    const n = id ? sources.findIndex((source) => `${source.id}` === `${id}`) : sources.length - 1;
+    const n = sources.findIndex((source) => `${source.id}` === `${id}`);
     // Check the source, because after a truncation the offset may belong to a new record that was not sent yet.
     if (n < 0 || offset < this.#log.lowestOffset || offset >= (sources[n + 1]?.from ?? this.#log.nextOffset)) return;
     const [base = 0n] = await this.locate(offset);

@@ -283,7 +283,7 @@ function* whileInLog({ frames, revision }, read, requests) {
   let step = requests.next();
   while (!step.done) {
     yield { do: "prepare" };
-    if (revision === undefined || revision !== (yield call("look"))) {
+    if (revision !== (yield call("look"))) {
       /** @type {Shipment | undefined} */
       const now = yield read;
       if (!now || frames.some((byte, n) => byte !== now.frames[n])) return undefined;
@@ -308,7 +308,7 @@ function call(call, ...args) {
 }
 
 /**
- * Makes a call that is allowed to fail: the storage may be full, or the leader's tab may run an earlier version of the package.
+ * Makes a call that is allowed to fail, because the storage may be full.
  *
  * @param {string} name
  * @param {any[]} args

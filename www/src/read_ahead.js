@@ -19,7 +19,7 @@ export class ReadAhead {
   /**
    * The batch that was requested early. It is valid while the log has this revision. `frames` is undefined after a failure.
    *
-   * @type {{ from: bigint, revision: number, frames: Promise<import("../frame.js").Bytes | undefined> } | undefined}
+   * @type {{ from: bigint, revision: number | undefined, frames: Promise<import("../frame.js").Bytes | undefined> } | undefined}
    */
   #early;
 
@@ -66,8 +66,7 @@ export class ReadAhead {
   /** @param {bigint | undefined} offset */
   #requestAfter(offset) {
     const { revision, offsets } = this.#calls;
-    // A leader of an earlier version has no revision, so a removal would go unnoticed.
-    if (offset === undefined || revision === undefined || offset + 1n >= offsets.nextOffset) return;
+    if (offset === undefined || offset + 1n >= offsets.nextOffset) return;
     const from = offset + 1n;
     // If this fails, `read` tries again and reports the error in its turn.
     const frames = this.#queue.read((call) => call("readBatch", from, SCANNED_BYTES)).catch(() => undefined);

@@ -82,7 +82,7 @@ async function homeOf(options) {
   checkSupport();
   const [user, mayUseMemory] = [await nameOf(options.user ?? ""), options.memory];
   /** @param {string} name @param {boolean} isInMemory */
-  const open = async (name, isInMemory) => (await openTab({ name, options: {}, tar: undefined, isInMemory, mayUseMemory }, options, spawn))[0];
+  const open = async (name, isInMemory) => (await openTab({ name, options: {}, tar: undefined, isInMemory, mayUseMemory, isHub: true }, options, spawn))[0];
   // Records in memory cannot be handed over to another tab, so each tab gets its own hub.
   const memory = { key: `:memory:${user}`, isInMemory: true, connect: () => open(`:memory:${user}${newId()}`, true) };
   const key = `:replicas:${user}`;

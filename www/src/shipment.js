@@ -10,7 +10,7 @@ import { decodeFrame, LENGTH_BYTES } from "../frame.js";
  * @property {bigint | undefined} [first] the offset of the first record
  * @property {bigint | undefined} last the offset of the last record, if there is one
  * @property {boolean} isLast whether the source is fully sent and a newer source follows it
- * @property {number | undefined} [revision] the log's revision at the read; a leader of an earlier version has none
+ * @property {number | undefined} [revision] the log's revision at the read
  */
 
 /**

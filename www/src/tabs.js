@@ -7,7 +7,7 @@
 // leader_lock.js has the way past a leader that is suspended without an event.
 
 import { alone } from "./alone.js";
-import { ProglogError, receiveError, toProglogError } from "./error.js";
+import { ProglogError, receiveError, toProglogError, tooOld } from "./error.js";
 import { appendKept, isKept, isStillKept, keep } from "./kept.js";
 import { KnownOffsets } from "./known_offsets.js";
 import { hold, newId, scope } from "./scope.js";
@@ -24,7 +24,7 @@ import { STARTED_MS_MAX, Workers, workerFailed } from "./workers.js";
  * `mayUseMemory` makes opening fail at once if the browser stores no files. After `wasOpen`, missing files count as deleted.
  *
  * @typedef {{ name: string, options: object, wasmUrl: string | undefined, tar: Blob | undefined, isInMemory?: boolean | undefined,
- *   mayUseMemory?: boolean | undefined, wasOpen?: boolean, site?: string }} Opening
+ *   mayUseMemory?: boolean | undefined, isHub?: true, wasOpen?: boolean, site?: string }} Opening
  */
 
 /**
@@ -81,7 +81,7 @@ export class Tab extends KnownOffsets {
   #connection = new AbortController();
   /** The leader's id, or empty if it is not known. */
   #leader = "";
-  /** Set while calls wait for the listener's `prepare`. @type {Promise<void> | undefined} */
+  /** Set while calls wait for the listener's `prepare`. @type {Promise<unknown> | undefined} */
   #preparing;
   /** Whether this tab's worker has the lock. It may still be opening the log. */
   #isOwn = false;
@@ -493,6 +493,8 @@ export class Tab extends KnownOffsets {
   #heard(said) {
     this.#live();
     if (this.#isOwn) return;
+    // Leaders of a log report `reopenings` since 0.7.0. replica/client.js checks a hub.
+    if (said.welcome && !this.#opening.isHub && said.offsets?.reopenings === undefined) return this.end(tooOld());
     this.note(said.offsets);
     if (said.welcome) {
       this.isShared = true;

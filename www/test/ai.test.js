@@ -6,7 +6,6 @@ import { test } from "node:test";
 import { Chat } from "@ai-sdk/react";
 
 import { Answers, ProglogChatTransport } from "../src/adapters/ai.js";
-import { digest } from "../src/digest.js";
 import { admin, ask, intercept, messages, opened, server, tokenFor, until } from "./replicas.js";
 
 const START = { type: "text-start", id: "t" };

@@ -87,7 +87,7 @@ async function openHub(t, directory, failing = []) {
   /** @type {any[]} */
   const news = [];
   const post = (/** @type {any} */ message) => void news.push(message.news);
-  const attach = async (/** @type {string} */ name, /** @type {string} */ cause) => (await hub.perform("attach", [targetOf(name), { id: name }, cause], post))();
+  const attach = async (/** @type {string} */ name, /** @type {string} */ cause) => (await hub.perform("attach", [targetOf(name), { id: name, isShared: false }, cause], post))();
   return { hub, attach, post, names, everOpened, news };
 }
 
@@ -168,27 +168,6 @@ test("a device counts an outbox that the catalogue lacks and that could not be l
   await (await hub.perform("open device", [undefined, { id: "device", callbacks: [] }], post))();
   assert.match(news.at(-1).replicas[0][1].error.message, /no stamp/);
   await until(() => news.at(-1).replicas[0][1].pending === 1);
-});
-
-test("a tab of version 0.2.0 disconnects a replica only by saying so, or by appending before it connects", async (t) => {
-  goOffline(t);
-  const { hub, post, news } = await openHub(t, "undecided");
-  const ask = async (/** @type {string} */ call, /** @type {any[]} */ ...args) => (await hub.perform(call, [targetOf("a"), ...args], post))();
-  const isHeld = () => news.filter(({ replicas }) => replicas?.length).at(-1).replicas[0][1].isHeld;
-  await (await hub.perform("open device", [undefined, { id: "device", callbacks: [] }], post))();
-  await ask("attach", { id: "new", isOnline: true, isHeld: false }, "create");
-  await hub.append([appendOf("a", "page.0")]);
-  await ask("attach", { id: "drain", isOnline: true, isClosed: true });
-  await ask("detach", "new");
-  await ask("attach", { id: "old", isOnline: false }, "create");
-  assert.deepEqual([isHeld(), news.filter((one) => one.isHeld)], [false, []]);
-  await ask("detach", "drain");
-  await hub.append([appendOf("a", "old.0")]);
-  assert.equal(isHeld(), true);
-  await ask("attach", { id: "old", isOnline: true });
-  assert.equal(isHeld(), false);
-  await ask("attach", { id: "old", isOnline: false });
-  assert.equal(isHeld(), true);
 });
 
 test("a replica reports a stream whose values are of another kind, also offline, until it is created again", async () => {

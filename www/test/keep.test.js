@@ -1,22 +1,23 @@
 // Tests a device that keeps all streams below a prefix, and its cost without a network. In Node.js, with a real server.
 
 import assert from "node:assert/strict";
-import { readdirSync } from "node:fs";
+import { readdirSync, renameSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
-import { pathToFileURL } from "node:url";
 
 import { ProglogError } from "../src/error.js";
 import { DiskFiles } from "../src/node/files.js";
 import { openStorage } from "../src/node/hub.js";
 import { Device, Replica } from "../src/node/replica.js";
+import { Catalogue } from "../src/replica/catalogue.js";
 import { Hub } from "../src/replica/hub.js";
 import { OwnLog } from "../src/replica/logs.js";
 import { MemoryDirectory } from "../src/replica/memory.js";
+import { CALL, OpenFiles } from "../src/replica/open_files.js";
 import { targetOf } from "../src/replica/options.js";
 import { Reach } from "../src/replica/reach.js";
-import { NEEDS_EARLIER, extractEarlier } from "./earlier.js";
-import { admin, ask, backUp, damage, filesWith, intercept, messages, open, opened, restore, scratch, server, tokenFor, until } from "./replicas.js";
+import { LOGOUT } from "../src/replica/removal.js";
+import { admin, ask, backUp, damage, filesWith, intercept, messages, open, opened, restore, scratch, server, tokenFor, unpackStored, until } from "./replicas.js";
 
 /** @typedef {import("node:test").TestContext} TestContext */
 
@@ -64,16 +65,23 @@ const homeOf = (/** @type {string} */ name) => join(directoryOf(name), `${readdi
 const logsOf = (/** @type {string} */ name) => readdirSync(homeOf(name)).filter((log) => /\.(confirmed|outbox)$/.test(log)).sort();
 const goOffline = (/** @type {TestContext} */ t) => intercept(t, (_, { signal }) => (signal ? Promise.reject(new Error("no network")) : undefined));
 
-/** Version 0.4.0. @type {typeof import("../src/node/replica.js")} */
-const earlier = NEEDS_EARLIER.skip || (await import(`${pathToFileURL(extractEarlier(directoryOf("package")))}/src/node/replica.js`));
-
-/** Returns a device's notes without a network. @param {TestContext} t @param {string} name */
-async function readOffline(t, name) {
+/** Returns a device's notes without a network. @param {TestContext} t @param {string} name @param {import("../src/replica.js").DeviceOptions} [options] */
+async function readOffline(t, name, options) {
   const goOnline = goOffline(t);
-  const device = await keeping(name);
+  const device = await keeping(name, options);
   const { notes } = await read(device);
   await device.close().then(goOnline);
   return notes;
+}
+
+/** Changes an entry of a closed device's catalogue. @param {string} name @param {string} key @param {import("../src/replica/catalogue.js").Entry} fields */
+async function noteEntry(name, key, fields) {
+  const { storage, end } = await openStorage(homeOf(name));
+  const files = new OpenFiles(storage);
+  const catalogue = new Catalogue(files, storage);
+  await catalogue.load(CALL);
+  catalogue.note(key, fields);
+  await catalogue.save(CALL).then(() => files.end()).then(end);
 }
 
 /** Begins a logout that fails after some removals. @param {string} name @param {number} removals */
@@ -249,27 +257,11 @@ test("the shared log drops outdated copies, and gets damaged ones again", async 
   }
 });
 
-test("what version 0.4.0 removes or sees redacted is erased from the shared log, and the rest stays", NEEDS_EARLIER, async (t) => {
-  await fill("mixed", 6);
-  await visit("mixed");
-  const options = { directory: directoryOf("mixed"), token: admin };
-  await ask("DELETE", "records/mixed/0?offset=0");
-  await ask("POST", "stream/mixed/2", "more");
-  await ask("DELETE", "stream/mixed/3");
-  const redacted = await earlier.Replica.open(urlOf("mixed/0"), options);
-  await redacted.settled().then(() => redacted.close());
-  await (await earlier.Replica.open(urlOf("mixed/1"), { ...options, online: false })).close();
-  await earlier.Replica.remove(urlOf("mixed/4"), options);
-  // Let it move the feed's cursor, and list the removed note again, but download nothing.
-  const unblock = intercept(t, (url) => (url.includes("/changes") ? undefined : Promise.reject(new Error("no network"))));
-  const device = await earlier.Device.open({ ...options, keep: urlOf("mixed/") });
-  await until(async () => (await device.replicas()).some(({ url }) => url === urlOf("mixed/4")));
-  await device.close().then(unblock);
-
-  assert.deepEqual([await offline("mixed/5"), [0, 3, 4].flatMap((n) => filesWith("mixed", `text ${n}`))], [["text 5"], []]);
-  assert.deepEqual(await readOffline(t, "mixed"), { 0: "", 1: "text 1", 2: "text 2", 5: "text 5" });
-  await visit("mixed");
-  assert.deepEqual(await readOffline(t, "mixed"), { 0: "", 1: "text 1", 2: "text 2,more", 4: "text 4", 5: "text 5" });
+test("what version 0.4.0 has removed or seen redacted is erased from the shared log, and the rest stays", async (t) => {
+  // Six notes were in the shared log. Then 0.4.0 saw 0 redacted, opened 1, heard that 2 grew and 3 was deleted, and removed 4.
+  const options = { keep: `${unpackStored(t, "mixed")}mixed/` };
+  assert.deepEqual(await readOffline(t, "mixed", options), { 0: "", 1: "text 1", 2: "text 2", 5: "text 5" });
+  assert.deepEqual([0, 3, 4].flatMap((n) => filesWith("mixed", `text ${n}`)), []);
 });
 
 test("removing a shared note needs no free space, and a failed erasure does not bring it back", async (t) => {
@@ -291,7 +283,7 @@ test("removing a shared note needs no free space, and a failed erasure does not 
   }
 });
 
-test("finishing a logout spares the records that version 0.4.0 has stored since", NEEDS_EARLIER, async () => {
+test("finishing a logout spares the records that version 0.4.0 has stored since", async () => {
   for (const removals of [0, 1]) {
     const name = `since-${removals}`;
     await fill(name, 2);
@@ -301,9 +293,12 @@ test("finishing a logout spares the records that version 0.4.0 has stored since"
     await interruptLogout(name, removals);
     const endedMs = Date.now();
     await until(() => Date.now() > endedMs);
-    const options = { directory: directoryOf(name), online: false, create: true };
-    const [reader, writer] = [await earlier.Replica.open(urlOf(`${name}/0`), options), await earlier.Replica.open(urlOf(`${name}/new`), options)];
+    // That version does not know the logout's mark.
+    const [mark, hidden] = [join(homeOf(name), LOGOUT), directoryOf("mark")];
+    renameSync(mark, hidden);
+    const [reader, writer] = [await open(`${name}/0`, name, { online: false }), await open(`${name}/new`, name, { online: false })];
     await writer.append("later").then(() => Promise.all([reader.close(), writer.close()]));
+    renameSync(hidden, mark);
     await (await open(`${name}/new`, name, { create: false })).settled();
     assert.deepEqual([await messages(`${name}/new`), filesWith(name, "text "), filesWith(name, `${name}/0`), logsOf(name).length], [["later"], [], [], 3]);
   }
@@ -397,7 +392,7 @@ test("after a change of leader, a reader creates nothing until the settings of p
   const hasTried = until(() => status.error || status.pending === 0);
   const hub = new Hub({ ...storage, open: async (log) => (log === "catalogue.outbox" && (await hasTried), storage.open(log)) });
   t.after(() => hub.close().then(end));
-  const wish = { id: "reader", isOnline: true, isReading: true, callbacks: ["token"], create: { "content-type": "application/json" } };
+  const wish = { id: "reader", isOnline: true, isShared: false, isReading: true, callbacks: ["token"], create: { "content-type": "application/json" } };
   const post = (/** @type {any} */ { news }) => void (news.call ? hub.perform("reply", [undefined, news.call, { result: admin }], post) : (status = news.status));
   await hub.perform("attach", [await targetOf(urlOf("early/0")), wish, "leader"], post);
   await until(() => status.pending === 0);
@@ -405,13 +400,27 @@ test("after a change of leader, a reader creates nothing until the settings of p
   assert.equal(headers.get("stream-ttl"), "9000");
 });
 
-test("a note that has lost its right under version 0.4.0 does not stay behind", NEEDS_EARLIER, async () => {
+test("a note that has lost its right under version 0.4.0 does not stay behind", async () => {
   await fill("right", 2);
   await visit("right");
   const token = await tokenFor({ read: ["right/0"] });
-  const device = await earlier.Device.open({ directory: directoryOf("right"), keep: urlOf("right/"), token });
-  await device.settled().then(() => device.close());
+  // That version moves the feed's cursor, and leaves the shared log as it is.
+  const { cursor } = await ask("GET", "changes?prefix=right/", undefined, { authorization: `Bearer ${token}` });
+  await noteEntry("right", (await targetOf(urlOf("right/"), true)).name, { cursor, count: 1 });
   assert.equal((await visit("right", { token })).kept, 1);
+});
+
+test("a new leader does not take an open note for removed if its image was evicted", async (t) => {
+  await fill("evicted", 1);
+  await visit("evicted");
+  const target = await targetOf(urlOf("evicted/0"));
+  await noteEntry("evicted", target.name, { bookmark: "", isBehind: true });
+  const { storage, end } = await openStorage(homeOf("evicted"));
+  await storage.remove("shared.confirmed");
+  const hub = new Hub(storage);
+  t.after(() => hub.close().then(end));
+  await hub.perform("attach", [target, { id: "frozen", isShared: true }, "leader"], () => {});
+  assert.deepEqual(await (await hub.perform("refused", [target], () => {}))(), []);
 });
 
 test("a newly shared note is kept once it has been read, or after `refresh`", async () => {

@@ -6,9 +6,8 @@ import { join } from "node:path";
 import { test } from "node:test";
 
 import { Device, Replica } from "../src/node/replica.js";
-import { NEEDS_EARLIER, extractEarlier } from "./earlier.js";
 import { PROGRAM } from "./program.js";
-import { ask, filesWith, intercept, messages, open, opened, scratch, server, tokenFor, until } from "./replicas.js";
+import { ask, filesWith, intercept, messages, open, opened, scratch, server, tokenFor, unpackStored, until } from "./replicas.js";
 
 const FOREIGN = { kind: "Refused", message: /belongs to another user/ };
 const urlOf = (/** @type {string} */ stream) => `${server.url}v1/stream/${stream}`;
@@ -162,13 +161,11 @@ test("a token that the server rejects owns no copy", async () => {
   assert.deepEqual(await messages("wrong"), ["pending"]);
 });
 
-test("a copy of an earlier version opens whole, and belongs to its next token", NEEDS_EARLIER, async () => {
-  const earlier = await import(`file://${extractEarlier(directoryOf("package"))}/src/node/replica.js`);
-  const stored = await earlier.Replica.open(urlOf("earlier"), { directory: directoryOf("earlier"), online: false, create: true });
-  await stored.append("pending");
-  await stored.close();
-  const replica = await open("earlier", "earlier", { token: await ISSUERS.jwt("ann") });
+test("a copy of an earlier version opens whole, and belongs to its next token", async (t) => {
+  const [url, directory] = [`${unpackStored(t, "earlier")}earlier`, directoryOf("earlier")];
+  const replica = await Replica.open(url, { directory, create: true, token: await ISSUERS.jwt("ann") });
+  opened.push(replica);
   await replica.settled();
-  assert.deepEqual(replica.shown, ["pending"]);
-  await assert.rejects(open("earlier", "earlier", { token: await ISSUERS.jwt("bob") }), FOREIGN);
+  assert.deepEqual(await messages("earlier"), ["pending"]);
+  await assert.rejects(Replica.open(url, { directory, token: await ISSUERS.jwt("bob") }), FOREIGN);
 });

@@ -1,7 +1,8 @@
 // Tests what a phone does to a page, as far as Chromium can play it. webkit.test.js has the suspended tabs.
 
 import assert from "node:assert/strict";
-import { mkdirSync, readdirSync, symlinkSync } from "node:fs";
+import { execFileSync, spawnSync } from "node:child_process";
+import { existsSync, mkdirSync, readdirSync, symlinkSync } from "node:fs";
 import { join } from "node:path";
 import { after, afterEach, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -9,13 +10,13 @@ import { fileURLToPath } from "node:url";
 
 import { build } from "esbuild";
 
-import { NEEDS_EARLIER, extractEarlier } from "./earlier.js";
 import { Scratch, Server } from "./program.js";
 import { Site, serve } from "./site.js";
 
 /** @typedef {import("playwright-core").Page} Page */
 
 const NOTES = Number(process.env["PROGLOG_NOTES"] ?? 40);
+const RELEASES = { "0.4.0": "f38db0cf", "0.7.0": "2d86264d" };
 const NO_NETWORK = `const own = fetch; globalThis.fetch = (url, init) => (String(url).includes("/v1/") ? Promise.reject(new Error("no network")) : own(url, init))`;
 
 const WWW = fileURLToPath(new URL("..", import.meta.url));
@@ -187,22 +188,57 @@ test("a device that was frozen during a logout closes, and downloads nothing", a
   await becomes(() => run(page, "device.replicas().then((all) => all.length, ({ kind }) => kind)"), "Closed");
 });
 
-test("under a leader of version 0.4.0, a frozen tab goes on with its shared note, unless that was removed", NEEDS_EARLIER, async () => {
-  extractEarlier(join(served, "earlier"));
-  for (const user of ["nothing", "remove", "removeAll"]) {
-    const [url, page] = [urlOf(`${user}/1`), await newTab()];
+const NEEDS_HISTORY = { skip: spawnSync("git", ["cat-file", "-e", RELEASES["0.7.0"]], { cwd: WWW }).status !== 0 && "Git's history lacks the releases" };
+
+/** Opens a tab whose `Log` and `Replica` are those of a release, with today's wasm module. @param {keyof typeof RELEASES | "current"} version */
+async function tabOf(version) {
+  const [page, cwd] = [await site.newEmptyPage(), join(served, version)];
+  if (!existsSync(cwd) && version === "current") symlinkSync(WWW, cwd);
+  if (!existsSync(cwd) && version !== "current") {
+    mkdirSync(cwd);
+    execFileSync("tar", ["-xf", "-"], { cwd, input: execFileSync("git", ["archive", RELEASES[version], "src", "frame.js"], { cwd: WWW, maxBuffer: Infinity }) });
+    symlinkSync(join(WWW, "dist"), join(cwd, "dist"));
+  }
+  await page.bringToFront();
+  await run(page, `void Object.assign(globalThis, await import("/${version}/src/index.js"), await import("/${version}/src/replica.js"))`);
+  // Stay visible, so that the first tab goes on leading.
+  await run(page, "void Object.defineProperty(document, 'visibilityState', { value: 'visible' })");
+  return page;
+}
+
+test("a tab of 0.7.0 shares a log and a replica in both roles, and one that is too old is refused", NEEDS_HISTORY, async () => {
+  for (const [first, second, expected] of /** @type {const} */ ([
+    ["0.7.0", "current", ["follower", "stored"]],
+    ["current", "0.7.0", ["follower", "stored"]],
+    ["0.4.0", "current", ["too old", "too old"]],
+    ["current", "0.4.0", ["follower", "too old"]],
+  ])) {
+    const [user, leader] = [`${first}-${second}`, await tabOf(first)];
+    const uses = [
+      `Log.open("${user}").then(async (opened) => (await (globalThis.log = opened).append("x"), log.role))`,
+      `Replica.open("${urlOf(user)}", { user: "${user}", create: true }).then(async (opened) => (await (globalThis.replica = opened).append(1), "stored"))`,
+    ];
+    const use = (/** @type {Page} */ page) => Promise.all(uses.map((call) => run(page, `${call}.catch(({ message }) => /too old/.exec(message)?.[0] ?? message)`)));
+    assert.deepEqual([await use(leader), await use(await tabOf(second))], [["leader", "stored"], expected]);
+    const counts = expected.map((outcome) => (outcome === "too old" ? 1 : 2));
+    assert.deepEqual([await run(leader, "(await replica.settled(), Number(await log.append('y')))"), (await messages(user)).length], counts);
+    await site.closePages();
+  }
+});
+
+test("under a new leader, a frozen tab goes on with its shared note, unless that was removed", NEEDS_HISTORY, async () => {
+  for (const [version, call] of /** @type {const} */ ([["0.7.0", "nothing"], ["current", "remove"], ["current", "removeAll"]])) {
+    const [url, page] = [urlOf(`${call}/1`), await newTab()];
     await fetch(url, { method: "PUT", headers: { "content-type": "application/json" }, body: '"secret"' });
-    await run(page, `(globalThis.device = await Device.open({ user: "${user}", keep: "${urlOf(`${user}/`)}" })).settled()`);
-    await run(page, `(await open("${user}/1", { user: "${user}" }), await replica.settled(), device.close())`);
+    await run(page, `(globalThis.device = await Device.open({ user: "${call}", keep: "${urlOf(`${call}/`)}" })).settled()`);
+    await run(page, `(await open("${call}/1", { user: "${call}" }), await replica.settled(), device.close())`);
     // Play only the events, so that the append below is made before the tab knows its leader.
     await run(page, "document.dispatchEvent(new Event('freeze'))");
-    const old = await site.newEmptyPage();
-    await old.bringToFront();
-    await run(old, `void (globalThis.Replica = (await import("/earlier/src/replica.js")).Replica)`);
-    await run(old, `Replica.${user}?.(${user === "remove" ? `"${url}",` : ""} { user: "${user}" })`);
-    await run(old, `void (await Replica.open("${urlOf("other")}", { user: "${user}", online: false }))`);
+    const leader = await tabOf(version);
+    await run(leader, `Replica.${call}?.(${call === "remove" ? `"${url}",` : ""} { user: "${call}" })`);
+    await run(leader, `void (await Replica.open("${urlOf("other")}", { user: "${call}", online: false }))`);
     const outcome = await run(page, "(document.dispatchEvent(new Event('resume')), replica.append('more').then(() => replica.settled()).then(() => shown, ({ kind }) => kind))");
-    assert.deepEqual(outcome, user === "nothing" ? ["secret", "more"] : "Closed");
+    assert.deepEqual(outcome, call === "nothing" ? ["secret", "more"] : "Closed");
     await site.closePages();
   }
 });

@@ -134,7 +134,7 @@ test("a replica that an earlier version has stored for a name with `..` can be r
   const hub = await (await homeOf({ directory })).connect();
   for (const [value, url] of Object.entries({ unwanted: `${streams}/a/../b`, bystander: `${streams}/b` })) {
     const target = { url, name: await nameOf(url) };
-    await hub.call("attach", [target, { id: value }, "create"]);
+    await hub.call("attach", [target, { id: value, isShared: false }, "create"]);
     await hub.call("append", [[{ target, id: "r.0", entries: encode([{ id: "r.0", value }]) }]]);
   }
   await hub.call("close", []);
@@ -985,12 +985,12 @@ test("a new leader gives a subscriber a confirmed record before it answers the r
   const post = (/** @type {any} */ message) => void news.push(message.news);
   const [real, authorization] = [fetch, `Bearer ${admin}`];
   intercept(t, (url, init) => (isSilent ? new Promise(() => {}) : real(url, { ...init, headers: { ...Object.fromEntries(new Headers(init.headers)), authorization } })));
-  await hub.perform("attach", [target, { id: "replica", isOnline: true }, "create"], post);
+  await hub.perform("attach", [target, { id: "replica", isOnline: true, isShared: false }, "create"], post);
   await hub.append([append]);
   await until(() => news.at(-1)?.status.state === "live" && news.at(-1).status.pending === 0);
   await hub.close();
   [hub, isSilent, news] = [new Hub(storage), true, []];
-  await hub.perform("attach", [target, { id: "replica", isOnline: true }, "leader"], post);
+  await hub.perform("attach", [target, { id: "replica", isOnline: true, isShared: false }, "leader"], post);
   // This subscriber's view is from an earlier epoch, so it gets no changes while the replica catches up.
   await hub.perform("attach", [target, { id: "subscriber", view: { epoch: 0, next: 0, sent: 0 } }, "leader"], post);
   const confirmed = () => news.flatMap(({ changes }) => changes?.frames ?? []).flatMap(recordsIn).map(({ id }) => id);

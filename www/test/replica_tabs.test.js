@@ -180,7 +180,7 @@ test("a closing tab keeps its appends even if its first attempt is cut short", a
   await becomes(() => messages("aborted"), ["draft"]);
 });
 
-test("a leader of version 0.2.0, which would store both, gets no kept append twice at once, and its tabs find none", async () => {
+test("a leader gets no kept append twice at once", async () => {
   const [leader, other, closes] = [await site.newEmptyPage(), await site.newEmptyPage(), await site.newEmptyPage()];
   // This leader takes a while for each append, so that the calls of several tabs pile up.
   const text = `import "${site.origin}/src/replica/worker.js";
@@ -202,7 +202,6 @@ test("a leader of version 0.2.0, which would store both, gets no kept append twi
   await becomes(() => run(leader, "[seen.keys.length > 0, localStorage.length, shown.piled]"), [true, 0, ["draft", "left"]]);
   await run(other, "replicas.piled.append('later')");
   assert.deepEqual(await run(leader, "seen.calls.filter((ids) => new Set(ids).size < ids.length)"), []);
-  assert.deepEqual(await run(leader, "seen.keys.filter((key) => key.includes(':kept:'))"), []);
 });
 
 test("a page's last replica sends its records after it is closed", async () => {

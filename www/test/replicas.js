@@ -126,6 +126,19 @@ export function intercept(t, answer) {
   return () => mock.restore();
 }
 
+/**
+ * Unpacks a device that version 0.4.0 has written, and redirects its requests to the server. Returns its streams' base URL.
+ *
+ * @param {import("node:test").TestContext} t
+ * @param {"mixed" | "earlier"} device
+ */
+export function unpackStored(t, device) {
+  const [real, stored] = [fetch, "http://127.0.0.1:1/"];
+  execFileSync("tar", ["-xzf", "-", device], { cwd: scratch.path, input: readFileSync(new URL("stored-0.4.0.tar.gz", import.meta.url)) });
+  t.mock.method(globalThis, "fetch", (/** @type {URL} */ url, /** @type {RequestInit} */ init) => real(`${url}`.replace(stored, server.url), init));
+  return `${stored}v1/stream/`;
+}
+
 /** Returns a device's files that contain `text`. @param {string} device @param {string} text */
 export function filesWith(device, text) {
   const files = readdirSync(join(scratch.path, device), { recursive: true, withFileTypes: true }).filter((entry) => entry.isFile() && entry.name !== "proglog.lock");

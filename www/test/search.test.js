@@ -1,7 +1,4 @@
 // Runs the seeded search, a randomized fault test of the replica (search/run.js). Checks that it finds planted bugs.
-//
-// With PROGLOG_EARLIER_SEEDS=N, which `make test-long` sets, a tab of version 0.4.0 manages a device's storage at times. It comes from
-// Git's history, unless PROGLOG_EARLIER_PACKAGE names a package's directory.
 
 import assert from "node:assert/strict";
 import { cpSync, existsSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
@@ -10,7 +7,6 @@ import { join } from "node:path";
 import { after, test } from "node:test";
 import { fileURLToPath, pathToFileURL } from "node:url";
 
-import { extractEarlier } from "./earlier.js";
 import { startPostgres } from "./postgres.js";
 import { Run } from "./search/run.js";
 import { makeTokens } from "./search/world.js";
@@ -18,8 +14,6 @@ import { FIRST_SEED } from "./seeds.js";
 
 const SEEDS = Number(process.env["PROGLOG_SEEDS"] ?? 5);
 const POSTGRES_SEEDS = Number(process.env["PROGLOG_POSTGRES_SEEDS"] ?? 3);
-/** With these seeds, the hub of a released package takes turns with the current one. */
-const EARLIER_SEEDS = Number(process.env["PROGLOG_EARLIER_SEEDS"] ?? 0);
 const WWW = fileURLToPath(new URL("..", import.meta.url));
 /** A temporary directory, on tmpfs if possible so that disk syncs cost nothing. */
 const scratch = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "proglog-"));
@@ -37,14 +31,6 @@ test(`five devices converge on the server's records, whatever happens, with ${SE
   const modules = await load(WWW);
   for (let seed = FIRST_SEED; seed < FIRST_SEED + SEEDS; seed++) await search(modules, seed);
 });
-
-if (EARLIER_SEEDS > 0) {
-  test(`they also converge if a released version leads at times, with ${EARLIER_SEEDS} seeds`, async () => {
-    const earlier = await load(process.env["PROGLOG_EARLIER_PACKAGE"] ?? extractEarlier(join(scratch, "earlier")));
-    const modules = { ...(await load(WWW)), EarlierHub: earlier.Hub };
-    for (let seed = FIRST_SEED; seed < FIRST_SEED + EARLIER_SEEDS; seed++) await search(modules, seed);
-  });
-}
 
 test(`they also converge with two servers on PostgreSQL, with ${POSTGRES_SEEDS} seeds`, async (t) => {
   const [modules, postgres] = await Promise.all([load(WWW), startPostgres()]);

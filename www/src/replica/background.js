@@ -155,8 +155,7 @@ export class Background {
     // Move them to the end, so that busy streams cannot starve the others.
     for (const name of names) server.batch.delete(name), server.batch.add(name);
     try {
-      // A leader of an earlier version returns undefined.
-      ((await this.#client.connection.call("download", [undefined, names])) ?? names).forEach(single);
+      (await this.#client.connection.call("download", [undefined, names])).forEach(single);
       server.batchFailures = 0;
     } catch (error) {
       const rest = names.filter((name) => server.batch.has(name));

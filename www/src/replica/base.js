@@ -323,8 +323,7 @@ export class ReplicaBase {
   }
 
   /**
-   * Internal: returns a token for this stream from whoever supplies the replica's, such as a device in any tab. A leader
-   * of version 0.5.0 or earlier returns undefined.
+   * Internal: returns a token for this stream from whoever supplies the replica's, such as a device in any tab.
    *
    * @returns {Promise<string | undefined>}
    */
@@ -372,7 +371,6 @@ export class ReplicaBase {
     const listener = {
       hear: (news) => this.#hear(news),
       rejoin: () => void (hasNewLeader = true),
-      isShared: () => wish.isShared,
       fail: (error) => this.#fail(error),
       end: (reason) => this.#end(reason, this.status.pending),
     };
@@ -439,11 +437,7 @@ export class ReplicaBase {
     const client = this.#client;
     const attach = async () => {
       if (!client.listeners.has(wish.id)) return;
-      const [sent, isShared] = [{ ...wish, view: wish.view && { ...wish.view } }, cause === "leader" && wish.isShared];
-      // An earlier leader takes a replica without files for removed. For a download, version 0.4.0 creates them if its
-      // catalogue has the replica. Versions before it need "create".
-      if (isShared) client.connection.call("attach", [this.#target, { ...sent, isDownload: true }, cause]).catch(() => {});
-      await client.connection.call("attach", [this.#target, sent, isShared && !client.isProbed ? "create" : cause]);
+      await client.connection.call("attach", [this.#target, { ...wish, view: wish.view && { ...wish.view } }, cause]);
     };
     (cause === "leader" ? attach() : this.#queue.change(attach)).catch((/** @type {ProglogError} */ error) => {
       if (error.kind === "Closed") return client.listeners.get(wish.id)?.hear({ removed: error });
@@ -461,8 +455,8 @@ export class ReplicaBase {
     if (status) {
       this.#wish.isShared = Boolean(news.isShared);
       const wasDownloaded = this.#isDownloaded;
-      // A leader of an earlier version does not say it.
-      this.#isDownloaded = news.isDownloaded ?? (wasDownloaded || status.state === "live");
+      // The hub does not know until it has loaded the replica.
+      this.#isDownloaded = news.isDownloaded ?? wasDownloaded;
       const reported = { ...status, pending: status.pending ?? this.#reported.pending, error: status.error && receiveError(status.error) };
       return this.#show(reported, this.#isDownloaded !== wasDownloaded);
     }

@@ -1,6 +1,7 @@
 // A page's connection to one user's hub, shared by all of that user's replicas on the page.
 
 import { toBase64 } from "../base64.js";
+import { tooOld } from "../error.js";
 import { Queue } from "../queue.js";
 import { NETWORK, SHOWN, listen } from "../visibility.js";
 
@@ -8,7 +9,7 @@ import { NETWORK, SHOWN, listen } from "../visibility.js";
 
 /** @typedef {import("./options.js").Connection} Connection */
 /** @typedef {import("./options.js").Home} Home */
-/** @typedef {import("../queue.js").Listener & { isShared?: () => boolean }} Listener */
+/** @typedef {import("../queue.js").Listener} Listener */
 
 /** @type {Map<string, Promise<Client>>} */
 const clients = new Map();
@@ -33,8 +34,6 @@ export class Client {
   flags;
   /** The page's replicas and subscribers, by their ids. @type {Map<string, Listener>} */
   listeners = new Map();
-  /** Whether the leader can tell a shared replica from a removed one. */
-  isProbed = false;
 
   /**
    * Returns the client of a hub. Call `release` when it is no longer needed.
@@ -45,7 +44,7 @@ export class Client {
   static async take(home) {
     const { key, connect, fallback } = home;
     if (fallback && clients.has(fallback.key)) return Client.take(fallback);
-    const connected = clients.get(key) ?? connect().then((connection) => new Client(home, connection));
+    const connected = clients.get(key) ?? connect().then((connection) => new Client(home, connection).#checked());
     clients.set(key, connected);
     connected.catch(() => clients.get(key) === connected && clients.delete(key));
     const client = await connected.catch((error) => (fallback && error.kind === "Unsupported" ? undefined : Promise.reject(error)));
@@ -71,7 +70,7 @@ export class Client {
     const { listeners } = this;
     connection.listener = {
       hear: (news) => listeners.get(news.id)?.hear(news),
-      prepare: () => ([...listeners.values()].some(({ isShared }) => isShared?.()) ? this.#probe() : undefined),
+      prepare: () => (connection.role === "follower" ? this.#checked().catch(() => {}) : undefined),
       rejoin: () => listeners.forEach((listener) => listener.rejoin()),
       fail: (reason) => listeners.forEach((listener) => listener.fail?.(reason)),
       end: (reason) => {
@@ -133,15 +132,12 @@ export class Client {
     if (this.#users === 0) await (this.#closed ??= this.#close());
   }
 
-  /** Makes a new leader load its catalogue, unless a logout has removed that. Version 0.4.0 does so only for a device. */
-  async #probe() {
-    const id = this.newId();
-    let canKeep = true;
-    this.listeners.set(id, { hear: ({ feeds, removed }) => (canKeep = Boolean(feeds ?? removed)), rejoin() {}, end() {} });
-    const isOpened = await this.connection.call("open device", [undefined, { id, isProbe: true }, true]).catch(() => false);
-    this.isProbed = isOpened && canKeep;
-    this.listeners.delete(id);
-    this.connection.call("close device", [undefined, id]).catch(() => {});
+  /** Ends the connection and throws if another tab's hub is too old for the shared log. Such a hub ignores "download". */
+  async #checked() {
+    const { connection } = this;
+    if (connection.role !== "follower" || (await connection.call("download", [undefined, []]).catch(() => true))) return this;
+    connection.end(tooOld());
+    throw tooOld();
   }
 
   async #close() {

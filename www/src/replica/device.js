@@ -61,7 +61,6 @@ import { Status } from "./status.js";
 // An imported type is not exported, so the published types do not pull in the worker's.
 /** @import { Listed } from "./overview.js" */
 
-const EARLIER = "a tab with an earlier version of proglog has the replicas; reload or close it";
 /** How long to wait for a stream's token if its prefix's token would do as well. */
 const OWN_TOKEN_MS_MAX = 5000;
 
@@ -209,9 +208,9 @@ export class DeviceBase {
       if (call) return client.reply(target, call, () => (this.#isGone(target.name) ? this.#tokenToCheck(target.url, tokenFor) : tokenFor(target.url)));
       const listed = new Map(replicas);
       for (const name of isAll ? this.#replicas.keys() : []) if (!listed.has(name)) listed.set(name, undefined);
-      for (const [name, one] of listed) this.#note(name, one, Boolean(feeds));
+      for (const [name, one] of listed) this.#note(name, one);
       const wasFailing = this.#feeds.some(({ error }) => error);
-      this.#feeds = feeds ?? keep.map(() => ({ isUpToDate: false, error: { kind: "Unavailable", message: EARLIER } }));
+      this.#feeds = feeds ?? [];
       if (wasFailing && !this.#feeds.some(({ error }) => error)) this.#background.retry();
       this.#update();
       if (error) this.#end(receiveError(error), receiveError(error));
@@ -249,9 +248,7 @@ export class DeviceBase {
   }
 
   #attach() {
-    // A leader from an earlier package version ignores this call and returns undefined.
-    const attached = this.#client.connection.call("open device", [undefined, this.#wish, this.#wasAttached]).then((isListed) => {
-      if (!isListed) throw new ProglogError("Unavailable", EARLIER);
+    const attached = this.#client.connection.call("open device", [undefined, this.#wish, this.#wasAttached]).then(() => {
       this.#wasAttached = true;
     });
     const note = (/** @type {any} */ error) => {
@@ -269,9 +266,7 @@ export class DeviceBase {
   async #call(call, ...args) {
     if (this.#ended) throw this.#ended;
     // A hub that closes does not answer.
-    const result = await within({ signals: [this.#stop.signal] }, () => this.#client.connection.call(call, [undefined, ...args]));
-    if (!result) throw new ProglogError("Unavailable", EARLIER);
-    return result;
+    return within({ signals: [this.#stop.signal] }, () => this.#client.connection.call(call, [undefined, ...args]));
   }
 
   /** Reads each page while the one before it is decoded. @param {string[][]} pages the names of replicas */
@@ -303,15 +298,15 @@ export class DeviceBase {
     return this.#wish.keep.some(({ url }) => listed?.url?.startsWith(url));
   }
 
-  /** @param {string} name @param {Listed | undefined} listed @param {boolean} canKeep false for a leader of an earlier version */
-  #note(name, listed, canKeep) {
+  /** @param {string} name @param {Listed | undefined} listed */
+  #note(name, listed) {
     this.#add(this.#replicas.get(name), -1);
     this.#add(listed, 1);
     if (listed) this.#replicas.set(name, listed);
     else this.#replicas.delete(name);
     if (listed?.error && (listed.pending || (!listed.isOpen && !listed.removal))) this.#errors.set(name, receiveError(listed.error));
     else this.#errors.delete(name);
-    this.#background.note(name, listed, canKeep && this.#keeps(listed));
+    this.#background.note(name, listed, this.#keeps(listed));
   }
 
   /** @param {Listed | undefined} listed @param {1 | -1} sign */

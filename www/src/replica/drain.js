@@ -39,11 +39,10 @@ export class Drain {
   constructor(client, target, { create, revive, resends = false, isDownload = false, isRescue = false }, token) {
     this.#client = client;
     this.#target = target;
-    // Advertise `resend`, or a leader from an earlier package version would set lost records aside.
-    const callbacks = [...(token ? ["token"] : []), ...(resends ? ["resend"] : [])];
+    const callbacks = token ? ["token"] : [];
     const wish = (this.#wish = { id: client.newId(), isOnline: true, isClosed: true, isDownload, isRescue, callbacks, create, revive, resends });
-    const hear = (/** @type {any} */ { status, call, name }) => {
-      if (call) return client.reply(target, call, async () => (name === "token" ? tokenOf(token) : Promise.reject(new Error("the replica is closed"))));
+    const hear = (/** @type {any} */ { status, call }) => {
+      if (call) return client.reply(target, call, async () => tokenOf(token));
       if (!status) return this.end();
       if (status.pending !== this.#pending) this.#progress(status.pending);
       if (status.error) this.#fail(receiveError(status.error));

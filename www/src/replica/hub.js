@@ -15,7 +15,7 @@
 // A session's files are open only during synchronous tasks, because Chromium charges a megabyte of quota for each open
 // file. A logout first creates a mark, and a hub that finds the mark finishes the logout before any other call.
 
-import { ProglogError, sendError } from "../error.js";
+import { ProglogError, sendError, tooOld } from "../error.js";
 import { Calls } from "./calls.js";
 import { Catalogue } from "./catalogue.js";
 import { Documents } from "./documents.js";
@@ -90,6 +90,8 @@ export class Hub {
   async perform(call, args, post) {
     const [target, first, second] = args;
     if (this.#isLoggingOut !== false) await this.#finishLogout();
+    // A full storage may have evicted the image while the tab was suspended. Then only the catalogue knows the replica.
+    if (call === "attach" && first?.isShared && !this.#catalogue.isLoaded) await this.#loadCatalogue().catch(() => {});
     switch (call) {
       case "append":
         return this.append(args[0]);
@@ -146,7 +148,6 @@ export class Hub {
       try {
         session.sharing.leave();
         if (!session.isLoaded || session.sharing.isMoving) await session.use(APPEND, () => {});
-        if (own.some(({ wish }) => !wish)) for (const replica of session.replicas) replica.isUndecided = false;
         for (const replica of session.replicas) if (own.some(({ wish }) => wish?.id === replica.id)) replica.isReading = false;
         // Appends saved by a closed tab may arrive while their replica is not open, so they carry their own settings.
         const wishes = [...session.replicas, ...own.slice(-1).flatMap(({ wish }) => (wish && !session.handles.has(wish.id) ? wish : []))];
@@ -241,7 +242,8 @@ export class Hub {
   async #attach(session, handle, cause) {
     const { handles } = session;
     const [known, isPromoted] = [handles.get(handle.id), session.isDownload && !handle.isDownload];
-    // See `#attach` in base.js.
+    if (handle.isShared === undefined && !handle.view && !handle.isClosed) throw tooOld();
+    // A tab of 0.7.0 may ask for "create" after a change of leader.
     if (cause === "create" && handle.isShared) cause = "leader";
     const { owners, devices } = this.#surroundings;
     const isThere = () => this.#sessions.get(session.name) === session;
@@ -253,11 +255,8 @@ export class Hub {
       if (!isThere()) throw removedError();
       if (text && !handle.isHeld && !session.online) session.admitted = [text];
     }
-    session.sharing.mayBegin ||= Boolean((handle.isDownload || cause === "create") && this.#catalogue.entries.get(session.name)?.isBehind);
+    session.sharing.mayBegin ||= Boolean((handle.isDownload || handle.isShared || cause === "create") && this.#catalogue.entries.get(session.name)?.isBehind);
     session.mayCreate ||= cause === "create" || session.sharing.mayBegin;
-    // A tab of an earlier version may become the leader, and then needs the files of its open replicas.
-    if (handle.isShared === undefined && !handle.view && !handle.isClosed) session.sharing.leave();
-    handle.isUndecided = cause === "create" && handle.isHeld === undefined;
     // Keep the hub's view of a known subscriber, because the tab's view may be out of date.
     handles.set(handle.id, known?.view && known.post === handle.post ? { ...handle, view: known.view } : handle);
     // Disconnecting a replica also stops its drains. Once it is closed, it may be downloaded if that sends nothing.
@@ -272,6 +271,11 @@ export class Hub {
     await this.#loadSettings(session);
     // Even without a device, erase the images of replicas that an earlier version has given files.
     if (!this.#shared.isEmpty) this.#overview.check().catch(() => {});
+  }
+
+  /** Loads the catalogue, unless a logout has removed it. */
+  async #loadCatalogue() {
+    if ((await this.#storage.stamp(this.#catalogue.name)) !== undefined) await this.#catalogue.load(CALL);
   }
 
   /** Loads the settings of pending records. After an error, the next change tries again. @param {Session} session */
@@ -290,10 +294,9 @@ export class Hub {
       device.post({ news: { id: device.id, removed: true, error: sendError(error) } });
       return true;
     }
-    if (!device.isProbe) devices.set(device.id, device);
+    devices.set(device.id, device);
     // Only a logout removes the catalogue. A tab that was suspended then has not heard of it.
     const isThere = (await this.#storage.stamp(this.#catalogue.name)) !== undefined;
-    if (isThere && device.isProbe && !this.#removal) await this.#catalogue.load(CALL);
     if (!isThere && wasAttached) this.#overview.dismiss(({ id }) => id === device.id);
     if (!isThere && devices.has(device.id)) await this.#catalogue.create(CALL);
     if (devices.has(device.id)) await this.#overview.list(device);
@@ -487,13 +490,12 @@ function removedError() {
 /**
  * Merges `resends` and `isHeld` of all tabs for one replica. Leaves out what none gave, so that a reader clears nothing.
  *
- * @param {(Wish & { isUndecided?: boolean })[]} wishes
+ * @param {Wish[]} wishes
  * @returns {import("./catalogue.js").Settings}
  */
 function settingsOf(wishes) {
   const resends = wishes.some(({ callbacks }) => callbacks?.includes("resend"));
-  const decided = wishes.filter(({ isUndecided }) => !isUndecided);
-  return { ...(resends && { resends }), ...(decided.length > 0 && { isHeld: decided.every(({ isHeld, isOnline }) => isHeld ?? !isOnline) }) };
+  return { ...(resends && { resends }), ...(wishes.length > 0 && { isHeld: wishes.every(({ isHeld, isOnline }) => isHeld ?? !isOnline) }) };
 }
 
 /** Wraps a promise in a function, so that awaiting it does not block later calls. @param {Promise<unknown>} result */

@@ -40,7 +40,8 @@ import { resolveUrl } from "../url.js";
  *
  * @typedef {object} Connection
  * @property {(call: string, args: any[]) => Promise<any>} call
- * @property {() => void} end
+ * @property {(reason?: import("../error.js").ProglogError) => void} end
+ * @property {import("../base.js").Role} [role]
  * @property {import("../queue.js").Listener | undefined} [listener]
  */
 

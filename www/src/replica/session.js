@@ -24,19 +24,17 @@ import { Source } from "./tokens.js";
  * @property {boolean} [isDownload] whether it is closed, and only catches up
  * @property {boolean} [isRescue] whether it sends even if it was left disconnected, because nothing would connect it; see former.js
  * @property {boolean} [isReading] whether it has not appended
- * @property {boolean} [isShared] whether it was last told that it is in the shared log; undefined in earlier versions
+ * @property {boolean} [isShared] whether it was last told that it is in the shared log; a replica that omits it is too old
  * @property {import("./hub.js").Target[]} [keep] the prefixes that a device keeps
- * @property {boolean} [isProbe] whether a device only makes the hub load its catalogue; see client.js
  * @property {string} [type] the content type that it expects
  * @property {string[]} [callbacks] the names of the callbacks that the application provided
  * @property {import("./copy.js").View} [view]
  */
 
 /**
- * A wish that is attached to the hub. `told` identifies the last update sent to the tab. `isUndecided` marks a tab of
- * version 0.2.0 that is opening a replica, and has not yet said whether to connect.
+ * A wish that is attached to the hub. `told` identifies the last update sent to the tab.
  *
- * @typedef {Wish & { post: Post, told?: string, isUndecided?: boolean }} Handle
+ * @typedef {Wish & { post: Post, told?: string }} Handle
  */
 
 /**

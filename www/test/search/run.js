@@ -447,7 +447,6 @@ export class Run {
     this.story.push("all is well");
     this.#network.isTroubled = this.#checks.isTroubled = false;
     for (const device of this.#devices) Object.assign(device, { network: "up", fault: undefined, leader: device.leader === "visible" ? "visible" : "hidden" });
-    for (const device of this.#devices) device.upgrade();
     this.#wake();
     await this.#notes.createDoubtful();
     const [untilMs, connected] = [Date.now() + CONVERGED_WITHIN_MS, new Set()];

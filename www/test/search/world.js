@@ -19,7 +19,6 @@ import { PROGRAM, Server } from "../program.js";
  * @property {typeof import("../../src/replica/base.js").ReplicaBase} ReplicaBase
  * @property {typeof import("../../src/replica/device.js").DeviceBase} DeviceBase
  * @property {typeof import("../../src/replica/hub.js").Hub} Hub
- * @property {Package["Hub"] | undefined} [EarlierHub] of a released version, which then leads at times
  * @property {typeof import("../../src/node/hub.js").openStorage} openStorage
  * @property {typeof import("../../src/node/wasi.js").Wasi} Wasi
  */
@@ -410,12 +409,6 @@ export class Device {
     });
   }
 
-  /** Ends the leaders of an earlier version. */
-  upgrade() {
-    this.isYielding ||= Boolean(this.#package.EarlierHub);
-    this.#package = { ...this.#package, EarlierHub: undefined };
-  }
-
   /** Counts one file change. Returns the errno to inject, or undefined if the change should succeed. */
   errno() {
     const { fault } = this;
@@ -524,8 +517,7 @@ export class Device {
       return { ...place, files: { directory: place.files.directory, close: () => place.files.close().finally(() => worker.users--) } };
     });
     const remove = locked(async (/** @type {string} */ name) => (this.errno() ? Promise.reject(new Error("the removal has failed")) : storage.remove(name)));
-    const { Hub, EarlierHub } = this.#package;
-    const hub = new (EarlierHub && this.#below(3) === 0 ? EarlierHub : Hub)({ open, names: locked(storage.names), stamp: locked(storage.stamp), remove }, 1 + this.#below(4));
+    const hub = new this.#package.Hub({ open, names: locked(storage.names), stamp: locked(storage.stamp), remove }, 1 + this.#below(4));
     /** @type {Worker} */
     const worker = (this.#worker = { hub, end, done: Promise.resolve(), users: 0, isDeposed: false });
     [this.isDying, this.isYielding, this.leader] = [false, false, "visible"];
