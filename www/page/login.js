@@ -43,8 +43,6 @@ export class Login {
       } catch (error) {
         const status = error instanceof ServerError ? error.status : 0;
         if (status === 401 || signal.aborted) return;
-        // A server without streams has no `/v1/token` and checks no tokens, so allow everything.
-        if (status === 404) return this.#accept({ admin: ["*"] });
         if (this.#status) this.#status.say(reason(error), true);
         else this.#parent.replaceChildren(element("p", { class: "problem", role: "alert" }, reason(error)));
         await pause(RETRY_MS);

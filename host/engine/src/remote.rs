@@ -170,7 +170,7 @@ impl RemoteLog {
         Ok(log)
     }
 
-    /// Returns whether the log is a stream that takes only JSON. `false` if the server is too old to say.
+    /// Returns whether the log is a stream that takes only JSON.
     #[doc(hidden)]
     pub fn is_json(&self) -> bool {
         self.is_json

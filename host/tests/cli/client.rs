@@ -174,26 +174,6 @@ fn no_answer_of_another_server_is_a_success_or_a_panic() {
 }
 
 #[test]
-fn records_are_read_from_a_server_that_sends_no_next_offset() {
-    let log = proglog::Log::open_on(
-        proglog::storage::MemoryBackend::new(),
-        proglog::Options::new(),
-    )
-    .unwrap();
-    let record = log.read(log.append("paid").unwrap()).unwrap();
-    let frame = record.frame().to_vec();
-    let url = mock_log(move |it| {
-        let bytes = frame.len();
-        it.send(&format!(
-            "HTTP/1.1 200 OK\r\ncontent-type: application/octet-stream\r\ncontent-length: {bytes}\r\n\r\n"
-        ));
-        it.client.get_mut().write_all(&frame).unwrap();
-    });
-    let read = command("read 0", &url, &[]).output().unwrap();
-    assert_eq!(read.stdout.trim_ascii(), b"paid", "{}", stderr(&read));
-}
-
-#[test]
 fn only_a_missing_stream_is_created() {
     let answers = [
         ("<html>", "/v1/stream/s"),

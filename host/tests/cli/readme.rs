@@ -346,18 +346,6 @@ fn code_of(program: &str) -> Vec<String> {
     lines.filter(|line| !line.is_empty()).collect()
 }
 
-#[test]
-fn the_sandboxed_example_prints_all_there_is() {
-    let directory = tempdir().unwrap();
-    let embed = |event: &str| {
-        let mut command = example_program("embed");
-        command.current_dir(&directory).args(["events", event]);
-        String::from_utf8(printed(command, b"")).unwrap()
-    };
-    assert_eq!(embed("started"), "0 started\n");
-    assert_eq!(embed("stopped"), "0 started\n1 stopped\n");
-}
-
 /// Returns a command that runs the example `name`. Cargo normally builds examples along with the tests, in a sibling
 /// directory. Builds the example if it is missing.
 fn example_program(name: &str) -> Command {

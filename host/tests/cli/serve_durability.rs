@@ -87,6 +87,33 @@ fn an_append_fails_if_its_directory_was_replaced(engine: &str) {
     assert_eq!(append.end().0, Some(4));
 }
 
+#[test]
+fn readers_learn_the_end_of_a_log_that_a_health_check_has_reopened() {
+    let site = Site::new(
+        "native",
+        &["--durability", "written", "--sync-interval-ms", "10"],
+    );
+    let (append, backup) = (
+        || site.send("POST /", &[], r#"{"record":"MQ=="}"#),
+        site.beside("backup"),
+    );
+    assert_eq!(site.run("append", &[&backup]).0, 0);
+    append();
+    fs::rename(&site.dir, site.beside("old")).unwrap();
+    fs::rename(&backup, &site.dir).unwrap();
+    append();
+    proglog_harness::wait_until("the log is reopened", || {
+        site.send("GET /readyz", &[], "")
+            .0
+            .body()
+            .contains(r#""next_offset":0"#)
+    });
+    // With the old end, this read would not wait, and a follower would spin.
+    let began = std::time::Instant::now();
+    site.ok("GET /records?from=0&wait_ms=100", "");
+    assert!(began.elapsed().as_millis() >= 100);
+}
+
 fn a_name_is_free_after_a_kill_during_the_deletion_of_the_last_fork(engine: &str) {
     let mut site = Site::new(engine, &[]);
     site.create("a", &[], "1");

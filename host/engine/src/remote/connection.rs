@@ -138,7 +138,7 @@ impl Connection {
         bytes_max: usize,
         wait_ms: u64,
         silence_max: Duration,
-    ) -> Result<(Vec<u8>, Option<u64>)> {
+    ) -> Result<(Vec<u8>, u64)> {
         let read = |start: &str, wait_ms| {
             let query = format!("?{start}&bytes_max={bytes_max}&wait_ms={wait_ms}");
             self.read(&query, silence_max)
@@ -170,14 +170,11 @@ impl Connection {
         }
     }
 
-    fn read(&self, query: &str, silence_max: Duration) -> Result<(Vec<u8>, Option<u64>)> {
+    fn read(&self, query: &str, silence_max: Duration) -> Result<(Vec<u8>, u64)> {
         let mut answer = self.send(Method::GET, "records", query, &[], &[], silence_max)?;
         let next = answer.headers().get("next-offset");
         let next = next.and_then(|next| next.to_str().ok()?.parse().ok());
-        let content_type = answer.headers().get(header::CONTENT_TYPE);
-        if next.is_none() && content_type.is_none_or(|it| it != "application/octet-stream") {
-            return Err(self.foreign(answer.status()));
-        }
+        let next = next.ok_or_else(|| self.foreign(answer.status()))?;
         if let Some((seen, id)) = self.seen.as_ref().zip(answer.headers().get("log-id"))
             && seen.id.get_or_init(|| id.clone()) != id
         {
@@ -188,7 +185,7 @@ impl Connection {
         let frames = body.read_to_vec().map_err(|it| self.unanswered(&it))?;
         let cursor = answer.headers().get("stream-next-offset");
         if let Some(seen) = &self.seen {
-            *lock(&seen.end) = next.zip(cursor.and_then(|it| it.to_str().ok().map(str::to_owned)));
+            *lock(&seen.end) = cursor.and_then(|it| Some((next, it.to_str().ok()?.to_owned())));
         }
         Ok((frames, next))
     }

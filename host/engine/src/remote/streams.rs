@@ -118,8 +118,6 @@ impl StreamList {
         if page.next.as_deref().is_some_and(|next| next <= after) {
             return Err(lacking("page after the previous one"));
         }
-        // Filter here too, because a server of the first release ignores the query.
-        (page.streams).retain(|it| it.name.starts_with(prefix) && *it.name > *after);
         for stream in &mut page.streams {
             let name = utf8_percent_encode(&stream.name, ESCAPED);
             stream.url = format!("{}{STREAMS}{name}", self.connection.server);
@@ -205,16 +203,6 @@ impl RemoteStream {
         if !answer.headers().contains_key("stream-next-offset") {
             return Err(connection.foreign(answer.status()));
         }
-        // Check with HEAD that compaction is on, because servers of the first release ignore `Stream-Compact`. Ignore a
-        // failed HEAD: those servers allow HEAD to anyone who may create a stream.
-        if settings.compacts
-            && let Ok(head) = connection.send(Method::HEAD, "stream", "", &[], &[], SILENCE_MAX)
-            && !head.headers().contains_key("stream-compact")
-        {
-            let message = "the stream exists, but this server does not compact streams by itself; run `proglog \
-                           compact` regularly, or upgrade the server and create the stream again";
-            return Err(Error::new(ErrorKind::Unsupported, message));
-        }
         Ok(answer.status() == StatusCode::CREATED)
     }
 
@@ -229,14 +217,8 @@ impl RemoteStream {
 
     /// Returns the offset at which the stream's summary ends, if it has one.
     pub fn summary_offset(&self) -> Result<Option<Offset>> {
-        match self
-            .connection
-            .json::<Value>(Method::GET, "removals", "", &[])
-        {
-            // Servers of the first release have no summaries.
-            Err(error) if error.status() == Some(404) => Ok(None),
-            removals => Ok(removals?["summary"]["offset"].as_u64().map(Offset)),
-        }
+        let removals: Value = self.connection.json(Method::GET, "removals", "", &[])?;
+        Ok(removals["summary"]["offset"].as_u64().map(Offset))
     }
 
     /// Deletes the stream with its records.

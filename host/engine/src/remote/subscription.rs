@@ -116,7 +116,7 @@ impl Subscription for RemoteSubscription {
 fn poll(connection: &Connection, from: Offset, wait_ms: u64, wanted: &Weak<()>) -> Polled {
     let ask = || connection.frames(from, READ_BYTES, wait_ms, SILENCE_MAX);
     let (frames, next) = through_outage(ask, || wanted.strong_count() > 0)?;
-    Ok((Frames::new(frames), next.map_or(from, Offset)))
+    Ok((Frames::new(frames), Offset(next)))
 }
 
 /// Repeats a request while its error may pass and its answer `is_wanted`, for up to [`OUTAGE_MAX`].

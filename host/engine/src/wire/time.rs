@@ -89,8 +89,12 @@ fn calendar_time(text: &str) -> Option<SystemTime> {
 /// Parses a time with an offset, such as `2026-12-31T23:59:59Z` or `2026-12-31T23:59:59+01:00`.
 #[doc(hidden)]
 pub fn time_of(text: &str) -> Option<SystemTime> {
+    // RFC 3339 allows any precision, and streams store the text as it was given. jiff takes only nanoseconds.
+    let (whole, rest) = text.split_at(text.find('.').map_or(text.len(), |at| at + 1));
+    let (fraction, offset) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
+    let text = format!("{whole}{fraction:.9}{offset}");
     system_time(
-        &Pieces::parse(text)
+        &Pieces::parse(&text)
             .ok()
             .filter(|it| it.offset().is_some())?,
     )
@@ -162,6 +166,7 @@ mod tests {
         assert_eq!(time_of("2026-12-23T11:30:00.5+01:30"), Some(utc));
         let hour = Duration::from_secs(3600);
         assert_eq!(time_of("2026-12-23T10:00:00.5-01:00"), Some(utc + hour));
+        assert_eq!(time_of("2026-12-23T10:00:00.500000000001Z"), Some(utc));
         assert!(time_of("9999-12-31T23:59:59Z").is_some());
         for wrong in [
             "",

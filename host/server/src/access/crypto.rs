@@ -17,7 +17,7 @@ static RING: CryptoProvider = CryptoProvider {
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-/// Installs ring as the process's crypto provider, unless the embedding program has installed one.
+/// Installs ring as the process's crypto provider, once.
 pub(super) fn install() {
     if CryptoProvider::try_get_default().is_none() {
         // An error only means that another thread installed a provider first.

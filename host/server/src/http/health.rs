@@ -55,6 +55,8 @@ pub(super) async fn health_of(server: &Server) -> Outcome<Health> {
                     .has_any()
                     .then(|| streams.check_not_replaced().err())?
             });
+        // The check may have reopened the log with another end, which live readers must learn.
+        log.between_commits(|| Some(()));
         log.inspect(|engine, bounds| {
             Ok(Health {
                 status: if failure.is_none() { "ok" } else { "failed" },

@@ -18,7 +18,7 @@ pub(crate) struct Published {
     /// The offset of the first record awaiting a shared sync, or `u64::MAX` if there is no such record. This record and
     /// all later ones are hidden from readers, because their offsets could be reused after a crash.
     hidden_from: AtomicU64,
-    /// Whether the embedding program owns the engine, and may change the log without notifying the server.
+    /// Whether this is the log at `/`, whose engine stays open, and reopens the log by itself after a failure.
     pub(super) is_shared: bool,
 }
 
@@ -82,7 +82,7 @@ impl Bounds {
 }
 
 impl Published {
-    /// `shared` is the embedding program's engine. `next` is the latest end that a client may have seen.
+    /// `shared` is the engine of the log at `/`. `next` is the latest end that a client may have seen.
     pub(super) fn new(shared: Option<Arc<OpenLog>>, next: Offset) -> Self {
         let (mut view, is_shared) = (View::default(), shared.is_some());
         (view.bounds.revision, view.bounds.next, view.open) = (Revision(random()), next, shared);

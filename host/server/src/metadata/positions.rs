@@ -121,8 +121,7 @@ pub(crate) struct Positions {
 type Files = BTreeMap<String, FilePosition>;
 
 /// Brings the checkpoint in `home` up to date, stores the request's positions durably, and answers the request. The
-/// caller must be the log's writer. Without a `home`, searches the whole log and stores nothing.
-/// `state` is the producer state that a server has saved.
+/// caller must be the log's writer. `state` is the producer state that a server has saved.
 ///
 /// # Errors
 ///

@@ -1,6 +1,6 @@
 //! The [`Policy`] of the log at `/`: remembers the producers of its records, and enforces its retention.
 //!
-//! This log has no reserved headers, and the embedding program may change it at any time. The state is loaded only when
+//! This log has no reserved headers, and may have other records after its engine has reopened it. The state is loaded only when
 //! a producer or a removal needs it, and catches up with the log before each use.
 
 use std::{
@@ -37,7 +37,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 struct RootPolicy {
     settings: Arc<Settings>,
     checkpoint: Option<Checkpoint>,
-    /// Used to detect a truncation by the embedding program. `seen` is an offset with the fingerprint of the record
+    /// Used to detect that a reopened log has lost records. `seen` is an offset with the fingerprint of the record
     /// before it. `appended` is the effect of the latest append by a producer since then.
     seen: (Offset, Option<String>),
     appended: Option<Effect>,

@@ -77,25 +77,6 @@ fn an_upgrade_survives_a_kill_rewrites_no_table_and_stops_old_programs() {
 }
 
 #[test]
-fn a_command_does_not_upgrade_beside_an_older_server() {
-    let postgres = with_version(1);
-    let command = thread::scope(|scope| {
-        let command = scope.spawn(|| postgres.on_engine("info shop").output().unwrap());
-        // Stand in for an idle server of version 1.
-        while !command.is_finished() {
-            postgres.sql("SELECT proglog.take_due('shop', 1, 1)");
-            thread::sleep(Duration::from_millis(100));
-        }
-        command.join().unwrap()
-    });
-    assert!(
-        String::from_utf8_lossy(&command.stderr).contains("would stop them"),
-        "{command:?}"
-    );
-    assert_eq!(postgres.sql(OLD_CALL), "works");
-}
-
-#[test]
 fn a_read_only_database_of_version_1_can_be_left() {
     let postgres = with_version(1);
     postgres.make_read_only("on");
@@ -154,9 +135,6 @@ fn version_2_keeps_its_readers_totals_and_lives_and_its_programs_stop() {
         SELECT pg_temp.call({})",
         postgres.sql("SELECT proglog.check_epoch(NULL, false)")
     );
-    postgres.sql("UPDATE proglog.presence SET seen_ms = proglog.now_ms(), until_ms = proglog.now_ms() + 3600000");
-    let beside_resting = postgres.on_engine("info shop").output().unwrap();
-    assert!(String::from_utf8_lossy(&beside_resting.stderr).contains("would stop them"));
     assert_eq!(postgres.sql(&old_call), "works");
 
     postgres.sql("UPDATE proglog.removals SET life = 800000000000");

@@ -90,7 +90,7 @@ impl Source {
 
     fn last(&self, commit: &mut Commit<'_>) -> Outcome<Option<ProducerLast>> {
         match (commit.last_of(&self.sender())?, self) {
-            // On a server without streams, only the engine knows producers.
+            // NATS may remember a producer that the log's state has forgotten.
             (None, Self::Producer(id)) => Ok(commit.engine()?.producer_last(id)?),
             (last, _) => Ok(last),
         }

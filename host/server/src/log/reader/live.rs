@@ -134,7 +134,7 @@ impl Round {
         found = rounds.get(&key).and_then(Weak::upgrade);
         let is_usable = |round: &Self| match round.result.get().map(lock).as_deref() {
             None => true,
-            // The embedding program may have changed a shared log since the read.
+            // The engine of the log at `/` may have reopened it since the read.
             Some(Some((chunk, _))) => {
                 !log.view().is_shared && key.accepts(&log.reader, chunk, next_min)
             }
