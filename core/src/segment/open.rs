@@ -7,7 +7,7 @@ use super::{
     batch::map_only_whole_batches,
     compare_ahead::compared_end,
     examine::{
-        Ending, at_rest, closed_cleanly, confirmed_by_index, confirmed_end, examine,
+        Ending, at_rest, closed_cleanly, confirmed_by_index, confirmed_end, examine, frame_before,
         last_confirmed, takes_appends,
     },
     files::{
@@ -21,7 +21,7 @@ use crate::{
     Error, Offset, Options,
     error::BoxedError,
     file_names::{index_name, store_name},
-    format::{ENTRY_BYTES, FRAME_BYTES_MIN, LENGTH_BYTES, RECORD_BYTES_LIMIT},
+    format::{ENTRY_BYTES, FRAME_BYTES_MIN, Framed, LENGTH_BYTES, RECORD_BYTES_LIMIT},
     index::{Index, LONE_ENTRY_BYTES_MAX, bytes_in_memory},
     report::{IndexState, SegmentReport},
     storage::{Access, Backend, BackendFile, zeros},
@@ -619,6 +619,23 @@ impl<B: Backend> Segment<B> {
     ) -> Result<Offset, BoxedError> {
         let (store, index) = Self::open_files(backend, base, Place::Last, false, options)?;
         confirmed_by_index(&store, index.as_ref(), base)
+    }
+
+    /// Returns the offset after the batch of the record at `offset`. Returns `None` unless that record is the segment's
+    /// first, or has an index entry.
+    pub(crate) fn batch_end(
+        backend: &B,
+        base: Offset,
+        offset: Offset,
+        options: &Options,
+    ) -> Result<Option<Offset>, BoxedError> {
+        let (store, index) = Self::open_files(backend, base, Place::Last, false, options)?;
+        let entry = index.map(|it| it.entry(offset.since(base))).transpose()?;
+        let position = entry.flatten().map_or(0, |(_, position)| position);
+        Ok(match frame_before(&store, position, store.len())? {
+            Some((Framed::Record(it), _)) if it.offset == offset => Some(it.batch_last().next()),
+            _ => None,
+        })
     }
 
     #[expect(clippy::type_complexity, reason = "a store and perhaps an index")]

@@ -164,3 +164,22 @@ fn a_store_is_copied_if_its_last_sector_has_only_zeros() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_reader_sees_a_whole_batch_while_an_earlier_segments_index_is_written() -> Result<()> {
+    for entries in [1, 2, 4] {
+        let (disk, options) = (MemoryBackend::new(), options().segment_bytes_max(100));
+        let log = Log::open_on(disk.clone(), options.clone())?;
+        log.append_batch([&[1; 50]; 5])?;
+        log.append_with(&[2; 50], Durability::Written)?;
+        let index = disk.open("0.index", Access::Write).unwrap();
+        index.set_len(entries * 12).unwrap();
+        let reader = Log::open_read_only_on(disk.clone(), options)?;
+        assert_eq!(
+            (log.segments().len(), reader.next_offset()),
+            (2, Offset(5)),
+            "{entries}"
+        );
+    }
+    Ok(())
+}

@@ -139,6 +139,12 @@ impl<B: Backend> Reader<B> {
                 Some(Err(e)) => e.gap().map_or(end, |gap| gap.next()),
                 None => end,
             };
+        } else if end > shown
+            && let Err(after @ 1..) = list.bases().binary_search(&end)
+        {
+            let batch_end =
+                Segment::batch_end(backend, list.bases()[after - 1], Offset(end.0 - 1), options);
+            end = batch_end.ok().flatten().unwrap_or(end);
         }
         end.max(shown).min(stored)
     }
