@@ -536,8 +536,8 @@ fn typed_times_are_understood_and_months_get_a_note() {
     log.append(&[], b"a\n");
     let since = |time: &str| run(log.verb("tail", &[&"--since", &time]), b"");
     for time in [
-        "20200101120000",
-        "1577880000000000",
+        "20200101",
+        "1577880000000",
         "7D",
         "yesterday",
         "2020-01-01T13:00:00+0100",

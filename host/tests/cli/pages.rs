@@ -36,7 +36,7 @@ fn options(verb: &str) -> Vec<String> {
         // A description has a deeper indentation, and one of its lines may begin with an option too.
         let line = Some(line.trim_start()).filter(|it| line.len() - it.len() < 8)?;
         let option = &line[line.find("--")?..];
-        (line.starts_with('-')).then(|| option.split([' ', ',']).next().unwrap().to_owned())
+        (line.starts_with('-')).then(|| option.split([' ', ',', '[']).next().unwrap().to_owned())
     });
     starts.collect()
 }

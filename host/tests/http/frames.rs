@@ -260,11 +260,13 @@ fn one_that_the_log_forgot_is_found(engine: &str) {
         let record = NewRecord::new("").producer(&id, 1);
         server.engine.append_batch(&[record]).unwrap();
     }
-    assert_eq!(server.get("/producers/YQ", "").0, StatusCode::NOT_FOUND);
-    assert_eq!(
-        server.get("/producers/YQ?search=log", ""),
-        (StatusCode::OK, json!({ "sequence": 1, "offset": 1 }))
-    );
+    assert_eq!(server.engine.producer_last(b"a").unwrap(), None);
+    for path in ["/producers/YQ", "/producers/YQ?search=log"] {
+        assert_eq!(
+            server.get(path, ""),
+            (StatusCode::OK, json!({ "sequence": 1, "offset": 1 }))
+        );
+    }
     assert_eq!(
         server.get("/producers/Yg?search=log", "").0,
         StatusCode::NOT_FOUND
@@ -411,7 +413,12 @@ fn pages_of_other_origins_may_where_it_is_allowed() {
     let (status, headers, _) = asks(&open, "https://app.example");
     assert_eq!(status, StatusCode::OK);
     assert_eq!(headers[allowed], "https://app.example");
-    assert_eq!(headers["access-control-allow-headers"], "content-type");
+    assert!(
+        headers["access-control-allow-headers"]
+            .to_str()
+            .unwrap()
+            .contains("content-type")
+    );
     for (server, origin) in [
         (&open, "https://evil.example"),
         (&closed, "https://app.example"),

@@ -674,7 +674,9 @@ fn a_snapshot_takes_long_names_and_reports_a_stream_that_it_cannot_read() {
         logs.ask("PUT", path, &[TEXT], "kept");
     }
     std::fs::write(logs.directory.path().join("streams/bad/stream.json"), "{").unwrap();
+    drop(proglog::Log::open(logs.directory.path(), Options::new()).unwrap());
     let mut copy = Logs::new("native", StreamLimits::default());
+    let _replaced = std::mem::replace(&mut copy.directory, tempfile::tempdir().unwrap());
     let mut snapshot =
         proglog_server::DirectoryCopy::begin(logs.directory.path(), copy.directory.path()).unwrap();
     snapshot.copy_log().unwrap();

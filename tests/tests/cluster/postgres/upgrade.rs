@@ -1,6 +1,6 @@
 //! Upgrades the released schemas. `postgres-N.sql.gz` is a dump of what a killed server of version N left.
 
-use std::{fs::File, process::Command, thread, time::Duration};
+use std::{fs::File, process::Command};
 
 use proglog_harness::{Running, wait_until};
 

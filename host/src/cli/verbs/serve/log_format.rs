@@ -34,6 +34,7 @@ pub(crate) enum LogFormat {
 pub(crate) enum LogLevel {
     /// Errors and warnings
     // Warnings are always logged, because one of them reports a server without access control.
+    #[value(alias = "warning", alias = "error")]
     Warn,
     /// Failures, recoveries and other operational events
     #[default]
