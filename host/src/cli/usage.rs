@@ -25,7 +25,7 @@ Exit codes:
     3  no record has the requested offset
     4  another failure, such as a missing log, a record that is too large, or a full disk
     5  another writer has the log open, or its newest records are in the journal of a server
-    6  --expect-next is not the next offset, a mirror differs, or redact would lose a summary
+    6  --expect-next is not the next offset, a mirror differs, or a summary would be lost
   130  stopped by Ctrl-C (serve and --follow exit with 0 instead)
   143  stopped by SIGTERM (likewise)";
 

@@ -371,6 +371,7 @@ export class ReplicaBase {
     const listener = {
       hear: (news) => this.#hear(news),
       rejoin: () => void (hasNewLeader = true),
+      isShared: () => wish.isShared,
       fail: (error) => this.#fail(error),
       end: (reason) => this.#end(reason, this.status.pending),
     };
@@ -437,7 +438,11 @@ export class ReplicaBase {
     const client = this.#client;
     const attach = async () => {
       if (!client.listeners.has(wish.id)) return;
-      await client.connection.call("attach", [this.#target, { ...wish, view: wish.view && { ...wish.view } }, cause]);
+      const sent = { ...wish, view: wish.view && { ...wish.view } };
+      // A full storage may have evicted the image while the tab was suspended. Unless the replica is a download, a new
+      // leader would take it for removed.
+      if (cause === "leader" && wish.isShared) client.connection.call("attach", [this.#target, { ...sent, isDownload: true }, cause]).catch(() => {});
+      await client.connection.call("attach", [this.#target, sent, cause]);
     };
     (cause === "leader" ? attach() : this.#queue.change(attach)).catch((/** @type {ProglogError} */ error) => {
       if (error.kind === "Closed") return client.listeners.get(wish.id)?.hear({ removed: error });

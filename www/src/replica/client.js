@@ -9,7 +9,7 @@ import { NETWORK, SHOWN, listen } from "../visibility.js";
 
 /** @typedef {import("./options.js").Connection} Connection */
 /** @typedef {import("./options.js").Home} Home */
-/** @typedef {import("../queue.js").Listener} Listener */
+/** @typedef {import("../queue.js").Listener & { isShared?: () => boolean }} Listener */
 
 /** @type {Map<string, Promise<Client>>} */
 const clients = new Map();
@@ -70,7 +70,11 @@ export class Client {
     const { listeners } = this;
     connection.listener = {
       hear: (news) => listeners.get(news.id)?.hear(news),
-      prepare: () => (connection.role === "follower" ? this.#checked().catch(() => {}) : undefined),
+      prepare: () => {
+        const hasShared = [...listeners.values()].some(({ isShared }) => isShared?.());
+        if (!hasShared && connection.role !== "follower") return undefined;
+        return this.#checked().then(() => (hasShared ? this.#probe() : undefined)).catch(() => {});
+      },
       rejoin: () => listeners.forEach((listener) => listener.rejoin()),
       fail: (reason) => listeners.forEach((listener) => listener.fail?.(reason)),
       end: (reason) => {
@@ -130,6 +134,11 @@ export class Client {
     if (--this.#users > 0) return;
     for (const { stalled } of this.#drains) await stalled;
     if (this.#users === 0) await (this.#closed ??= this.#close());
+  }
+
+  /** Makes a new leader load its catalogue, unless a logout has removed that. */
+  async #probe() {
+    await this.connection.call("open device", [undefined, { id: this.newId(), isProbe: true }, true]);
   }
 
   /** Ends the connection and throws if another tab's hub is too old for the shared log. Such a hub ignores "download". */

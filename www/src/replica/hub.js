@@ -90,8 +90,6 @@ export class Hub {
   async perform(call, args, post) {
     const [target, first, second] = args;
     if (this.#isLoggingOut !== false) await this.#finishLogout();
-    // A full storage may have evicted the image while the tab was suspended. Then only the catalogue knows the replica.
-    if (call === "attach" && first?.isShared && !this.#catalogue.isLoaded) await this.#loadCatalogue().catch(() => {});
     switch (call) {
       case "append":
         return this.append(args[0]);
@@ -255,7 +253,7 @@ export class Hub {
       if (!isThere()) throw removedError();
       if (text && !handle.isHeld && !session.online) session.admitted = [text];
     }
-    session.sharing.mayBegin ||= Boolean((handle.isDownload || handle.isShared || cause === "create") && this.#catalogue.entries.get(session.name)?.isBehind);
+    session.sharing.mayBegin ||= Boolean((handle.isDownload || cause === "create") && this.#catalogue.entries.get(session.name)?.isBehind);
     session.mayCreate ||= cause === "create" || session.sharing.mayBegin;
     // Keep the hub's view of a known subscriber, because the tab's view may be out of date.
     handles.set(handle.id, known?.view && known.post === handle.post ? { ...handle, view: known.view } : handle);
@@ -271,11 +269,6 @@ export class Hub {
     await this.#loadSettings(session);
     // Even without a device, erase the images of replicas that an earlier version has given files.
     if (!this.#shared.isEmpty) this.#overview.check().catch(() => {});
-  }
-
-  /** Loads the catalogue, unless a logout has removed it. */
-  async #loadCatalogue() {
-    if ((await this.#storage.stamp(this.#catalogue.name)) !== undefined) await this.#catalogue.load(CALL);
   }
 
   /** Loads the settings of pending records. After an error, the next change tries again. @param {Session} session */
@@ -294,9 +287,10 @@ export class Hub {
       device.post({ news: { id: device.id, removed: true, error: sendError(error) } });
       return true;
     }
-    devices.set(device.id, device);
+    if (!device.isProbe) devices.set(device.id, device);
     // Only a logout removes the catalogue. A tab that was suspended then has not heard of it.
     const isThere = (await this.#storage.stamp(this.#catalogue.name)) !== undefined;
+    if (isThere && device.isProbe && !this.#removal) await this.#catalogue.load(CALL);
     if (!isThere && wasAttached) this.#overview.dismiss(({ id }) => id === device.id);
     if (!isThere && devices.has(device.id)) await this.#catalogue.create(CALL);
     if (devices.has(device.id)) await this.#overview.list(device);

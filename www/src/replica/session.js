@@ -26,6 +26,7 @@ import { Source } from "./tokens.js";
  * @property {boolean} [isReading] whether it has not appended
  * @property {boolean} [isShared] whether it was last told that it is in the shared log; a replica that omits it is too old
  * @property {import("./hub.js").Target[]} [keep] the prefixes that a device keeps
+ * @property {boolean} [isProbe] whether a device only makes the hub load its catalogue; see client.js
  * @property {string} [type] the content type that it expects
  * @property {string[]} [callbacks] the names of the callbacks that the application provided
  * @property {import("./copy.js").View} [view]
