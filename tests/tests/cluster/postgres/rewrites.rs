@@ -167,7 +167,9 @@ fn redactions_win_against_appends_forks_summaries_and_each_other() {
                 let append = |it: &u64| assert_eq!(a.produce(name, "p", *it, &it.to_string()), 200);
                 Value::from_iter(steps(100).inspect(append))
             });
-            let other = scope.spawn(|| b.ok(&format!("DELETE /v1/records/{name}?offset=0"), ""));
+            // By default, `b` would refuse summaries until its redaction is done.
+            let redact = format!("DELETE /v1/records/{name}?offset=0&keep_state=false");
+            let other = scope.spawn(move || b.ok(&redact, ""));
             a.ok(&format!("DELETE /v1/records/{name}?offset=1"), "");
             other.join().unwrap();
             is_done.store(true, SeqCst);
