@@ -183,3 +183,18 @@ fn a_reader_sees_a_whole_batch_while_an_earlier_segments_index_is_written() -> R
     }
     Ok(())
 }
+
+#[test]
+fn a_reader_sees_no_unsynced_record_while_a_segment_lacks_its_new_index() -> Result<()> {
+    let disk = MemoryBackend::new();
+    let log = Log::open_on(disk.clone(), options())?;
+    log.append_batch(["a", "b"])?;
+    log.append_with("c", Durability::Written)?;
+    disk.open("3.store", Access::Create).unwrap();
+    let end = || Log::open_read_only_on(disk.clone(), options()).map(|it| it.next_offset());
+    assert_eq!(end()?, Offset(2));
+    // Stores that were copied without their indexes have no writer.
+    disk.remove("0.index").unwrap();
+    assert_eq!(end()?, Offset(3));
+    Ok(())
+}

@@ -119,7 +119,12 @@ impl<B: Backend> Reader<B> {
         }
         // Ask only after the records were found, so that they cannot be those of a writer that has started since.
         let lacks_index = || {
-            let index = backend.open(&index_name(active.base()), Access::Read);
+            // A writer creates a store before its index, so the missing index of an empty segment proves nothing.
+            let last_filled = list.bases().iter().rev().find(|&&base| base < stored);
+            let index = backend.open(
+                &index_name(*last_filled.unwrap_or(&active.base())),
+                Access::Read,
+            );
             index.is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound)
         };
         if !backend.may_have_writer() || !active.has_index_file() && lacks_index() {
