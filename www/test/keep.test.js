@@ -419,7 +419,7 @@ test("a new leader does not take an open note for removed if its image was evict
   await storage.remove("shared.confirmed");
   const hub = new Hub(storage);
   t.after(() => hub.close().then(end));
-  await hub.perform("open device", [undefined, { id: "probe", isProbe: true }, true], () => {});
+  await (await hub.perform("open device", [undefined, { id: "probe", isProbe: true }, true], () => {}))();
   for (const isDownload of [true, false]) await hub.perform("attach", [target, { id: "frozen", isShared: true, isDownload }, "leader"], () => {});
   assert.deepEqual(await (await hub.perform("refused", [target], () => {}))(), []);
 });

@@ -98,16 +98,15 @@ fn readers_learn_the_end_of_a_log_that_a_health_check_has_reopened() {
         site.beside("backup"),
     );
     assert_eq!(site.run("append", &[&backup]).0, 0);
+    let is_reported = |text| site.send("GET /readyz", &[], "").0.body().contains(text);
     append();
+    proglog_harness::wait_until("the record is synced", || {
+        is_reported(r#""durable_offset":1"#)
+    });
     fs::rename(&site.dir, site.beside("old")).unwrap();
     fs::rename(&backup, &site.dir).unwrap();
     append();
-    proglog_harness::wait_until("the log is reopened", || {
-        site.send("GET /readyz", &[], "")
-            .0
-            .body()
-            .contains(r#""next_offset":0"#)
-    });
+    proglog_harness::wait_until("the log is reopened", || is_reported(r#""next_offset":0"#));
     // With the old end, this read would not wait, and a follower would spin.
     let began = std::time::Instant::now();
     site.ok("GET /records?from=0&wait_ms=100", "");

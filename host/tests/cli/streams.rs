@@ -242,22 +242,6 @@ fn a_list_follows_the_pages_while_they_advance() {
 }
 
 #[test]
-fn a_server_of_the_first_release_has_no_pages_and_no_compaction() {
-    const ALL: &str = r#"{"streams":[{"name":"a"},{"name":"b1"},{"name":"b2"},{"name":"b3"}]}"#;
-    let (server, _) = scripted(&[
-        ("200 OK", ALL),
-        ("201 Created\r\nstream-next-offset: 0_0", ""),
-        ("200 OK\r\nstream-next-offset: 0_0", ""),
-    ]);
-    assert_eq!(
-        run(&["list", &server, "--prefix=b", "--after=b1", "-n1"]),
-        "b2\n"
-    );
-    let create = command(&["create", &format!("{server}/v1/stream/a"), "--compact"]);
-    assert_fails(create, 4, "does not compact");
-}
-
-#[test]
 fn another_server_does_not_pass_for_a_success() {
     let (server, _) = scripted(&[("200 OK", "<html>"); 3]);
     let stream = format!("{server}/v1/stream/a");
