@@ -478,8 +478,8 @@ fn a_creation_takes_a_few_requests() {
 #[test]
 fn an_abandoned_creation_is_taken_over_and_a_foreign_log_is_not() {
     let nodes = Nodes::start(1, SYNCED);
-    let [server] = join(&nodes, "");
-    server.ok("PUT /v1/readers/r", r#"{"offset":0}"#);
+    // Without a server's metadata, these logs would count as lost streams.
+    crate::store::serve(&nodes, "--dir shop").stop();
     for (name, records) in [("abandoned", 1), ("foreign", 1), ("empty", 0)] {
         let log = nodes.home(&format!("shop/streams/{name}"));
         let log = log
@@ -487,6 +487,7 @@ fn an_abandoned_creation_is_taken_over_and_a_foreign_log_is_not() {
             .unwrap();
         log.append_batch(&[NewRecord::new("0")][..records]).unwrap();
     }
+    let [server] = join(&nodes, "");
     let placeholder = "proglog.files.shop.shop/streams/abandoned.stream%2Ejson.0";
     assert!(nodes.request(placeholder, "Proglog: 1\r\n", b"null")["seq"].is_u64());
     assert_eq!(server.status("GET /v1/stream/abandoned"), 404);
