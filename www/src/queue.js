@@ -23,7 +23,7 @@ import { receiveError } from "./error.js";
  *
  * @typedef {object} Listener
  * @property {(news: any) => void} hear receives a notification from the leader
- * @property {() => Promise<unknown> | undefined} [prepare] may call a new leader. `rejoin` and all other calls wait for its promise
+ * @property {() => Promise<unknown> | undefined} [prepare] may call a new leader before it returns. `rejoin` and all later calls wait for its promise
  * @property {() => void} rejoin called when there is a new leader, before unanswered calls are resent
  * @property {(reason: import("./error.js").ProglogError) => void} [fail] called if there is no leader for now
  * @property {(reason: import("./error.js").ProglogError) => void} end

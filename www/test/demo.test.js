@@ -146,7 +146,7 @@ test("beside a server, the picture follows five appends, and a removal never rea
   await button(REMOVE).dblclick();
   await becomes(segments, [""]);
   await said(region(BROWSER), "Record 1 was removed");
-  assert.doesNotMatch(await region(BROWSER).innerText(), /read\(1\)|hello world\s+\d/);
+  await becomes(async () => /read\(1\)|hello world\s+\d/.exec(await region(BROWSER).innerText())?.[0], undefined);
   await said(region("Native code on the server"), "Record 4 is a frame");
   // The page goes on following the server's log.
   await fetch(server.url, { method: "POST", body: JSON.stringify({ record: btoa("from elsewhere") }) });

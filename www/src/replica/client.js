@@ -73,7 +73,8 @@ export class Client {
       prepare: () => {
         const hasShared = [...listeners.values()].some(({ isShared }) => isShared?.());
         if (!hasShared && connection.role !== "follower") return undefined;
-        return this.#checked().then(() => (hasShared ? this.#probe() : undefined)).catch(() => {});
+        // Make both calls now. A later one would wait for this promise.
+        return Promise.allSettled([this.#checked(), hasShared && this.#probe()]);
       },
       rejoin: () => listeners.forEach((listener) => listener.rejoin()),
       fail: (reason) => listeners.forEach((listener) => listener.fail?.(reason)),
