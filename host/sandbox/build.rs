@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result};
 
-include!("src/wasm_config.rs");
+include!("src/guest/wasm_config.rs");
 
 /// Set this environment variable to compile only for the build machine's processor. The wasm engine may then fail to
 /// start on older processors.
@@ -19,7 +19,7 @@ fn main() -> Result<()> {
     let out = PathBuf::from(env::var_os("OUT_DIR").context("run this with cargo")?);
     let module = env::var_os("DEP_PROGLOG_MODULES_WASI").context("run this with cargo")?;
     let guests = host.join("tests/guests");
-    let own = ["build.rs", "src/wasm_config.rs"].map(|name| host.join(name));
+    let own = ["build.rs", "src/guest/wasm_config.rs"].map(|name| host.join(name));
     // Watch only paths that exist: Cargo treats a missing file as changed, and would rerun this script on every build.
     let watched = [own[0].as_path(), &own[1], &guests, Path::new(&module)];
     for path in watched.into_iter().filter(|path| path.exists()) {

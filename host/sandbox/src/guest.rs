@@ -2,11 +2,20 @@
 //!
 //! The module is not trusted: everything it returns is checked before use.
 
+#[cfg(feature = "test-guests")]
+mod call_counts;
 mod calls;
+pub(crate) mod group_commit;
 mod history;
 mod host_sync;
 mod library;
+#[allow(
+    unsafe_code,
+    reason = "wasmtime cannot know that machine code is its compiler's"
+)]
+pub(crate) mod module;
 mod steps;
+mod ticker;
 
 use std::{
     num::NonZero,
@@ -29,21 +38,20 @@ use proglog_abi::{self as abi, Expected, Flags, Promise, Span};
 use proglog_engine::failed;
 use wasmtime::{Memory, Store, Trap, UpdateDeadline};
 
-use self::calls::{Exports, OpenParams};
 pub(super) use self::steps::Begun;
 #[cfg(test)]
 pub(super) use self::steps::compaction_scans;
+use self::{
+    calls::{Exports, OpenParams},
+    group_commit::{GroupCommit, Ticket},
+    module::{GuestModule, ticker},
+};
 use super::{
     Limits,
     changes::Changes,
     cursor::Closed,
-    directory::GuestDir,
-    group_commit::{GroupCommit, Ticket},
-    memory::MemoryShare,
-    module::{GuestModule, ticker},
     removals::Removals,
-    ticker,
-    wasi::{GUEST_PATH, State},
+    wasi::{GUEST_PATH, GuestDir, MemoryShare, State},
 };
 use crate::{Error, ErrorKind, Mode};
 
@@ -60,7 +68,7 @@ pub(super) struct GuestOpener {
     /// Set when the log is closed. The cursors own it, so that a closed log without readers keeps no file open.
     pub(super) closed: Arc<Mutex<Weak<OnceLock<Closed>>>>,
     #[cfg(feature = "test-guests")]
-    pub(super) call_counts: Arc<crate::call_counts::CallCounts>,
+    pub(super) call_counts: Arc<call_counts::CallCounts>,
 }
 
 impl GuestOpener {
@@ -176,7 +184,7 @@ pub(super) struct Guest {
     memory: Memory,
     exports: Exports,
     #[cfg(feature = "test-guests")]
-    call_counts: Arc<crate::call_counts::CallCounts>,
+    call_counts: Arc<call_counts::CallCounts>,
     limits: Limits,
     /// The log's options without the clock, which is user code and must not run under the guest's lock.
     options: Options,

@@ -26,14 +26,14 @@ use proglog_engine::{
 use super::{
     RESTARTS,
     cursor::Closed,
-    directory::GuestDir,
-    group_commit::Ticket,
+    guest::group_commit::Ticket,
     guest::{Contract, Fault, Guest, GuestOpener},
-    memory::{MemoryShare, Reclaim},
     read_pool::ReadPool,
     store_reader::StoreReader,
     timer::Timer,
     turns::Turns,
+    wasi::GuestDir,
+    wasi::{MemoryShare, Reclaim},
 };
 use crate::{Error, ErrorKind, Mode, Result};
 
@@ -99,7 +99,7 @@ impl Opener for GuestOpener {
             read_pool: Arc::default(),
             total_memory_bytes: Arc::default(),
             turns: Turns::default(),
-            directory: GuestDir::open(&self.directory, mode, Arc::clone(&self.removals))?,
+            directory: GuestDir::open(&self.directory, mode, Arc::clone(&self.removals.count))?,
             opener: self.clone(),
             options: options.clone(),
             buffered_end: AtomicU64::default(),

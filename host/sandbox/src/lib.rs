@@ -3,42 +3,26 @@
 //! Start with [`sandboxed::Log`], which has the API of [`proglog::Log`]. [`WasmLog`] is the same sandbox as an
 //! [`Engine`] that reopens itself after a failure, as the server needs.
 
-#[cfg(feature = "test-guests")]
-mod call_counts;
 mod changes;
 mod closing;
 mod cursor;
 mod descriptors;
-mod directory;
-mod files;
-mod group_commit;
 mod guest;
-mod guest_file;
 mod guest_log;
-mod guest_stderr;
 mod lazy;
 mod long_work;
-mod memory;
-#[allow(
-    unsafe_code,
-    reason = "wasmtime cannot know that machine code is its compiler's"
-)]
-mod module;
 mod read_pool;
 mod removals;
 pub mod sandboxed;
 mod scan;
 mod store_reader;
 mod subscription;
-mod system;
 #[cfg(test)]
 #[allow(unsafe_code, reason = "as in `module`")]
 mod tests;
-mod ticker;
 mod timer;
 mod turns;
 mod wasi;
-mod write_back;
 
 use std::{
     iter,

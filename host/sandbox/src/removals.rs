@@ -11,7 +11,7 @@ use proglog_engine::lock;
 /// The removals from one log, across all its guests.
 #[derive(Default)]
 pub(super) struct Removals {
-    count: AtomicU64,
+    pub(super) count: Arc<AtomicU64>,
     watches: Mutex<Vec<Weak<TruncationWatch>>>,
     /// The log's next offset before a truncation in which the guest broke. The next guest shows what was removed.
     pub(super) interrupted_at: Mutex<Option<Offset>>,

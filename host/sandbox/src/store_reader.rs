@@ -18,7 +18,7 @@ use proglog::{
 };
 use proglog_engine::{lock, visit::visit_pieces};
 
-use super::{WasmLog, descriptors::DescriptorBudget, directory::GuestDir};
+use super::{WasmLog, descriptors::DescriptorBudget, wasi::GuestDir};
 
 /// The file descriptors for all concurrent reads in this process. Each read opens up to two files.
 static DESCRIPTORS: LazyLock<DescriptorBudget> = LazyLock::new(|| DescriptorBudget::fraction(32));

@@ -9,7 +9,7 @@ use proglog_engine::lock;
 use tempfile::TempDir;
 
 use super::*;
-use crate::{Engine, module::GuestModule};
+use crate::{Engine, guest::module::GuestModule};
 
 fn directory() -> TempDir {
     tempfile::tempdir().unwrap()

@@ -4,6 +4,14 @@
 //! functions; this file selects them, and limits the memory that they allocate. Syncs and simple positioned reads and
 //! writes bypass wasi-common.
 
+mod directory;
+mod file;
+mod files;
+mod memory;
+mod stderr;
+mod system;
+mod write_back;
+
 use std::collections::BTreeSet;
 
 use proglog_abi::Span;
@@ -16,44 +24,47 @@ use wasi_common::{
 use wasmtime::{Caller, Linker, Memory};
 use wiggle::{GuestMemory, run_in_dummy_executor};
 
-use super::{
+pub(crate) use self::{
     directory::GuestDir,
-    files::{OpenFiles, Transfer, range_of},
-    guest_stderr::GuestStderr,
-    memory::MemoryShare,
+    files::{StoreSync, range_of},
+    memory::{MemoryShare, Reclaim},
+};
+use self::{
+    files::{OpenFiles, Transfer},
+    stderr::GuestStderr,
 };
 
 /// Maximum number of iovecs in a read or write, as in POSIX. The limit matters because the host allocates memory for
 /// each iovec.
 const PARTS_MAX: u32 = 1024;
 /// Maximum number of files that a guest may have open. A log needs fewer.
-pub(super) const OPEN_FILES_MAX: u32 = 256;
+pub(crate) const OPEN_FILES_MAX: u32 = 256;
 
 /// The host-side state of one guest.
-pub(super) struct State {
+pub(crate) struct State {
     wasi: WasiCtx,
-    pub(super) files: OpenFiles,
+    pub(crate) files: OpenFiles,
     /// The descriptors with which the guest has opened its directory, to list or sync it.
     directory_fds: BTreeSet<i32>,
     /// Number of files that the guest has open, including `directory_fds`.
     open_files: u32,
-    pub(super) directory: GuestDir,
-    pub(super) limits: MemoryShare,
-    pub(super) guest_stderr: GuestStderr,
+    pub(crate) directory: GuestDir,
+    pub(crate) limits: MemoryShare,
+    pub(crate) guest_stderr: GuestStderr,
     /// How many deadline extensions the running call has left. Each allows one pass over the log.
-    pub(super) scans_left: u64,
+    pub(crate) scans_left: u64,
     /// `None` until the guest is instantiated.
-    pub(super) memory: Option<Memory>,
+    pub(crate) memory: Option<Memory>,
 }
 
 /// The path under which the guest sees the log's directory. The real host path stays hidden. The name is distinctive,
 /// so the host can safely replace it in error messages.
-pub(super) const GUEST_PATH: &str = "/directory-of-this-log";
+pub(crate) const GUEST_PATH: &str = "/directory-of-this-log";
 
 impl State {
     /// Creates the state for a guest with one directory, [`GUEST_PATH`]. The guest has no arguments, environment or
     /// clocks. Its standard error is captured for the host's messages.
-    pub(super) fn new(
+    pub(crate) fn new(
         directory: GuestDir,
         limits: MemoryShare,
     ) -> Result<Self, wasi_common::Error> {
@@ -134,7 +145,7 @@ fn memory<'a>(caller: &'a mut Caller<'_, State>) -> anyhow::Result<(&'a mut [u8]
     }
 }
 
-pub(super) fn add_to_linker(linker: &mut Linker<State>) -> anyhow::Result<()> {
+pub(crate) fn add_to_linker(linker: &mut Linker<State>) -> anyhow::Result<()> {
     link!(linker, environ_get(environ: i32, bytes: i32));
     link!(linker, environ_sizes_get(count: i32, bytes: i32));
     linker.func_wrap("wasi_snapshot_preview1", "fd_close", fd_close)?;
@@ -232,6 +243,6 @@ fn fd_sync(mut caller: Caller<'_, State>, fd: i32) -> anyhow::Result<i32> {
 }
 
 /// Returns the bytes of a span, or `None` if they are not entirely in the guest's memory.
-pub(super) fn bytes_of(memory: &[u8], span: Span) -> Option<&[u8]> {
+pub(crate) fn bytes_of(memory: &[u8], span: Span) -> Option<&[u8]> {
     memory.get(range_of(span)?)
 }

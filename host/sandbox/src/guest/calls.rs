@@ -7,13 +7,10 @@ use proglog_abi::{self as abi, Conflict, ErrorFields, Span, Status};
 use serde::de::DeserializeOwned;
 use wasmtime::{Instance, Store, Trap, TypedFunc, WasmParams, WasmResults};
 
-use super::{Fault, Guest, Result, returned};
+use super::{Fault, Guest, Result, returned, ticker};
 use crate::{
     Error, ErrorKind,
-    files::range_of,
-    module::ticker,
-    ticker,
-    wasi::{GUEST_PATH, State, bytes_of},
+    wasi::{GUEST_PATH, State, bytes_of, range_of},
 };
 
 /// The request buffer is at least `REQUEST_BYTES_MIN` long. A buffer above `REQUEST_BYTES_KEPT` is freed after use.

@@ -2,8 +2,9 @@
 
 use proglog::{AppendOptions, Durability, Offset};
 
+use super::group_commit::Ticket;
 use super::{Fault, Guest, Result, returned};
-use crate::{files::StoreSync, group_commit::Ticket};
+use crate::wasi::StoreSync;
 
 impl Guest {
     /// Like [`Guest::append_batch`], but also returns the sync for which the append must wait, if any.

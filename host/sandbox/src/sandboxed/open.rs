@@ -7,10 +7,9 @@ use proglog::{Options, Result, embed::Postponed, maintain::Repair, storage::FsBa
 use super::{Handle, Limits, Log, shared::Shared};
 use crate::{
     Error, ErrorKind, Mode, WasmLog,
-    directory::GuestDir,
     guest::{Contract, Fault, Guest, GuestOpener},
-    memory::MemoryShare,
     timer::Timer,
+    wasi::{GuestDir, MemoryShare},
 };
 
 /// The module needs about this much memory to open a log.

@@ -18,7 +18,7 @@ use proglog::{
     storage::{BackendFile, FsFile},
 };
 
-use super::lazy::TryLazy;
+use crate::lazy::TryLazy;
 
 /// Write-back ends at multiples of this, so that it never takes a page that the guest is still filling.
 const STEP_BYTES: u64 = 256 << 10;
@@ -50,7 +50,7 @@ fn start_syncer() -> Result<SyncSender<Weak<FsFile>>, String> {
 
 /// Tracks a file's writes since the guest's last sync.
 #[derive(Default)]
-pub(super) struct WriteBack {
+pub(crate) struct WriteBack {
     /// How many more bytes may be written while a sync is expected.
     expected_bytes: u64,
     /// The latest consecutive bytes that have not completed a step.
@@ -67,14 +67,14 @@ enum Action {
 }
 
 impl WriteBack {
-    pub(super) fn after_sync() -> Self {
+    pub(crate) fn after_sync() -> Self {
         Self {
             expected_bytes: EXPECTED_BYTES_MAX,
             ..Self::default()
         }
     }
 
-    pub(super) fn wrote(&mut self, file: &Arc<FsFile>, bytes: Range<u64>) {
+    pub(crate) fn wrote(&mut self, file: &Arc<FsFile>, bytes: Range<u64>) {
         if !super::system::TELLS_EACH_OPEN_FILE {
             return;
         }

@@ -12,16 +12,16 @@ use proglog::{
 use wasi_common::{file::Filestat, sync::Dir};
 
 /// Whether a failed write is reported to each open file that syncs, and not only to the first.
-pub(super) const TELLS_EACH_OPEN_FILE: bool = cfg!(target_os = "linux");
+pub(crate) const TELLS_EACH_OPEN_FILE: bool = cfg!(target_os = "linux");
 
-pub(super) fn remove(directory: &Dir, host: &FsBackend, name: &str) -> io::Result<()> {
+pub(crate) fn remove(directory: &Dir, host: &FsBackend, name: &str) -> io::Result<()> {
     match MOVES_OPEN_FILES {
         true => uninterrupted(|| directory.remove_file(name)),
         false => host.remove(name),
     }
 }
 
-pub(super) fn rename(directory: &Dir, host: &FsBackend, from: &str, to: &str) -> io::Result<()> {
+pub(crate) fn rename(directory: &Dir, host: &FsBackend, from: &str, to: &str) -> io::Result<()> {
     match MOVES_OPEN_FILES {
         true => uninterrupted(|| directory.rename(from, directory, to)),
         false => host.rename(from, to),
@@ -29,7 +29,7 @@ pub(super) fn rename(directory: &Dir, host: &FsBackend, from: &str, to: &str) ->
 }
 
 /// Returns whether a name means a file in the directory, and no drive, device or alternate data stream.
-pub(super) fn is_file_name(name: &str) -> bool {
+pub(crate) fn is_file_name(name: &str) -> bool {
     !cfg!(windows)
         || !name.contains(':')
             && proglog::embed::system::entry_path(".".as_ref(), name).is_relative()
@@ -38,7 +38,7 @@ pub(super) fn is_file_name(name: &str) -> bool {
 /// Returns a file's metadata without its timestamps, or `None` on any error. On Linux 6.13 and later, querying
 /// timestamps forces the next write to update them, which makes a synced append 50% slower.
 #[cfg(target_os = "linux")]
-pub(super) fn stat_without_times(directory: &Dir, name: &str) -> Option<Filestat> {
+pub(crate) fn stat_without_times(directory: &Dir, name: &str) -> Option<Filestat> {
     use rustix::fs::{AtFlags, FileType as Type, StatxFlags, makedev, statx};
     use wasi_common::file::FileType;
     let wanted = StatxFlags::INO | StatxFlags::TYPE | StatxFlags::NLINK | StatxFlags::SIZE;
@@ -62,6 +62,6 @@ pub(super) fn stat_without_times(directory: &Dir, name: &str) -> Option<Filestat
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(super) fn stat_without_times(_directory: &Dir, _name: &str) -> Option<Filestat> {
+pub(crate) fn stat_without_times(_directory: &Dir, _name: &str) -> Option<Filestat> {
     None
 }

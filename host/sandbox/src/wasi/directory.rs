@@ -10,7 +10,10 @@ use std::{
     path::Path,
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{Relaxed, SeqCst},
+        },
     },
 };
 
@@ -20,7 +23,7 @@ use proglog::{
     format::{STORE_SUFFIX, base_in_name},
     storage::{Access, Backend, BackendFile, FsBackend},
 };
-use proglog_engine::lock;
+use proglog_engine::{Mode, Result, lock};
 use wasi_common::{
     Error, ErrorExt, WasiDir,
     dir::{OpenResult, ReaddirCursor, ReaddirEntity},
@@ -30,18 +33,16 @@ use wasi_common::{
 };
 
 use super::{
+    file::GuestFile,
     files::{OpenFile, for_guest},
-    guest_file::GuestFile,
-    removals::Removals,
     system,
     write_back::WriteBack,
 };
-use crate::{Mode, Result};
 
 /// The directory exposed to a guest. The guest can access regular files by bare file name, but not links or
 /// subdirectories. In [`Mode::Read`] the guest cannot write.
 #[derive(Clone)]
-pub(super) struct GuestDir {
+pub(crate) struct GuestDir {
     shared: Arc<Shared>,
 }
 
@@ -61,7 +62,8 @@ struct Shared {
     is_synced: AtomicBool,
     sync_failure: OnceLock<io::Error>,
     is_revoked: Arc<AtomicBool>,
-    removals: Arc<Removals>,
+    /// Counts the attempts to remove or replace a file.
+    removals: Arc<AtomicU64>,
     /// Performs the operations that the guest cannot do itself, such as syncing the directory. In [`Mode::Write`] it
     /// also holds the directory's lock. Dropped last, because Windows can remove the directory only then.
     host: Arc<FsBackend>,
@@ -73,7 +75,7 @@ const FILE_BYTES_MIN: u64 = 1 << 20;
 
 impl GuestDir {
     /// Opens the directory. In [`Mode::Write`] it is locked.
-    pub(super) fn open(directory: &Path, mode: Mode, removals: Arc<Removals>) -> Result<Self> {
+    pub(crate) fn open(directory: &Path, mode: Mode, removals: Arc<AtomicU64>) -> Result<Self> {
         let host = match mode {
             Mode::Write => FsBackend::open_existing(directory)?,
             Mode::Read => FsBackend::open_read_only(directory)?,
@@ -85,7 +87,7 @@ impl GuestDir {
     }
 
     /// Returns the same directory for another guest, which can only read it.
-    pub(super) fn read_only(&self) -> io::Result<Self> {
+    pub(crate) fn read_only(&self) -> io::Result<Self> {
         let Shared { host, entries, .. } = &*self.shared;
         Self::new(
             Mode::Read,
@@ -99,7 +101,7 @@ impl GuestDir {
         mode: Mode,
         host: Arc<FsBackend>,
         entries: Dir,
-        removals: Arc<Removals>,
+        removals: Arc<AtomicU64>,
     ) -> io::Result<Self> {
         Ok(Self {
             shared: Arc::new(Shared {
@@ -119,22 +121,22 @@ impl GuestDir {
         })
     }
 
-    pub(super) fn mode(&self) -> Mode {
+    pub(crate) fn mode(&self) -> Mode {
         self.shared.mode
     }
 
-    pub(super) fn host(&self) -> &FsBackend {
+    pub(crate) fn host(&self) -> &FsBackend {
         &self.shared.host
     }
 
     /// Refuses all further writes, also to files that are open, so that the lock can be released while a guest lives.
     /// The caller holds the guest's lock.
-    pub(super) fn revoke(&self) {
+    pub(crate) fn revoke(&self) {
         self.shared.is_revoked.store(true, Relaxed);
     }
 
     /// Handles the guest's `fd_sync` on the directory. A failed sync is never retried.
-    pub(super) fn sync(&self) -> Errno {
+    pub(crate) fn sync(&self) -> Errno {
         let shared = &*self.shared;
         if shared.mode == Mode::Read {
             return Errno::Rofs;
@@ -153,30 +155,30 @@ impl GuestDir {
         }
     }
 
-    pub(super) fn sync_failure(&self) -> Option<&io::Error> {
+    pub(crate) fn sync_failure(&self) -> Option<&io::Error> {
         self.shared.sync_failure.get()
     }
 
-    pub(super) fn read_counter(&self) -> Arc<AtomicU64> {
+    pub(crate) fn read_counter(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.shared.bytes_read)
     }
 
-    pub(super) fn take_opened(&self) -> Option<OpenFile> {
+    pub(crate) fn take_opened(&self) -> Option<OpenFile> {
         lock(&self.shared.opened).take()
     }
 
-    pub(super) fn bytes_read(&self) -> u64 {
+    pub(crate) fn bytes_read(&self) -> u64 {
         self.shared.bytes_read.load(Relaxed)
     }
 
     /// Returns how many times guests have created or renamed a file. An append increases this count only when it starts
     /// a new segment.
-    pub(super) fn names_made(&self) -> u64 {
+    pub(crate) fn names_made(&self) -> u64 {
         self.shared.names_made.load(Relaxed)
     }
 
     /// Returns the total size of all files in bytes, counting each file as at least [`FILE_BYTES_MIN`].
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         let entries = self.shared.read_entries().unwrap_or_default();
         let found = entries
             .iter()
@@ -210,7 +212,7 @@ impl Shared {
     /// Records an attempt to remove or replace a file, which is how a log removes records.
     fn note_removal(&self) {
         self.is_synced.store(false, Relaxed);
-        self.removals.note();
+        self.removals.fetch_add(1, SeqCst);
     }
 
     fn read_entries(&self) -> io::Result<Vec<DirEntry>> {

@@ -18,7 +18,7 @@ const SPINS_MAX: u32 = 2;
 
 /// The syncs of one guest. A guest that replaces it has others, so it acknowledges none of the earlier appends.
 #[derive(Default)]
-pub(super) struct GroupCommit {
+pub(crate) struct GroupCommit {
     /// The numbers of the last sync that has begun, and of the last one that has succeeded.
     begun: AtomicU64,
     completed: AtomicU64,
@@ -37,14 +37,14 @@ struct State {
 }
 
 /// The number of the first sync that covers an append.
-pub(super) struct Ticket {
+pub(crate) struct Ticket {
     group: Arc<GroupCommit>,
     number: u64,
 }
 
 impl GroupCommit {
     /// Returns a ticket for all records that the guest has now. The caller holds the guest's lock.
-    pub(super) fn ticket(self: &Arc<Self>) -> Ticket {
+    pub(crate) fn ticket(self: &Arc<Self>) -> Ticket {
         Ticket {
             group: Arc::clone(self),
             // A running sync is too early: its records were written before the latest ones arrived.
@@ -53,36 +53,36 @@ impl GroupCommit {
     }
 
     /// Counts a sync that begins. The leader calls this while it holds the guest's lock.
-    pub(super) fn count_begun(&self) {
+    pub(crate) fn count_begun(&self) {
         self.begun.fetch_add(1, SeqCst);
     }
 }
 
 impl Ticket {
     /// Returns the error for a ticket whose guest has broken in another call.
-    pub(super) fn guest_discarded() -> Error {
+    pub(crate) fn guest_discarded() -> Error {
         let message = "the wasm module was discarded while this call waited for a sync; its records may or may not be \
                        in the log, so check before you repeat it";
         Error::new(ErrorKind::Trapped, message)
     }
 
-    pub(super) fn is_of(&self, group: &Arc<GroupCommit>) -> bool {
+    pub(crate) fn is_of(&self, group: &Arc<GroupCommit>) -> bool {
         Arc::ptr_eq(&self.group, group)
     }
 
-    pub(super) fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.group.completed.load(SeqCst) >= self.number
     }
 
     #[cfg(all(test, target_os = "linux", target_env = "gnu"))]
-    pub(super) fn arrived(&self) -> u64 {
+    pub(crate) fn arrived(&self) -> u64 {
         self.group.arrived.load(SeqCst)
     }
 
     /// Waits until the ticket's sync has succeeded. If no other thread is syncing, becomes the leader and calls `sync`.
     ///
     /// After a failure each waiting thread becomes the leader in turn, and finds the guest poisoned or replaced.
-    pub(super) fn wait(&self, sync: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub(crate) fn wait(&self, sync: impl FnOnce() -> Result<()>) -> Result<()> {
         let group = &*self.group;
         let is_done = || self.is_done();
         let has_leader = || group.has_leader.load(SeqCst);

@@ -10,10 +10,10 @@ use wasmtime::ResourceLimiter;
 const TABLE_ELEMENTS_MAX: usize = 1 << 16;
 
 /// Discards the log's other guests.
-pub(super) type Reclaim = Box<dyn Fn() + Send + Sync>;
+pub(crate) type Reclaim = Box<dyn Fn() + Send + Sync>;
 
 /// One guest's part of its log's memory.
-pub(super) struct MemoryShare {
+pub(crate) struct MemoryShare {
     own_bytes: u64,
     /// The memory of all guests of the log.
     total_bytes: Arc<AtomicU64>,
@@ -23,7 +23,7 @@ pub(super) struct MemoryShare {
 }
 
 impl MemoryShare {
-    pub(super) fn new(
+    pub(crate) fn new(
         total_bytes: &Arc<AtomicU64>,
         bytes_max: u64,
         reclaim: Option<Reclaim>,

@@ -25,22 +25,22 @@ use wasi_common::{Error, snapshots::preview_1::types::Errno};
 use super::write_back::WriteBack;
 
 /// A file that the guest has open, and the operations that are allowed on it.
-pub(super) struct OpenFile {
-    pub(super) file: Arc<FsFile>,
+pub(crate) struct OpenFile {
+    pub(crate) file: Arc<FsFile>,
     /// The base offset of its segment, if the file is a store.
-    pub(super) store_base: Option<Offset>,
-    pub(super) write_back: WriteBack,
-    pub(super) reads: bool,
-    pub(super) writes: bool,
+    pub(crate) store_base: Option<Offset>,
+    pub(crate) write_back: WriteBack,
+    pub(crate) reads: bool,
+    pub(crate) writes: bool,
     /// See [`GuestDir::revoke`](super::directory::GuestDir::revoke).
-    pub(super) is_revoked: Arc<AtomicBool>,
+    pub(crate) is_revoked: Arc<AtomicBool>,
     /// Counts the bytes read from all files of the guest.
-    pub(super) bytes_read: Arc<AtomicU64>,
+    pub(crate) bytes_read: Arc<AtomicU64>,
 }
 
 /// The guest's open files, keyed by file descriptor.
 #[derive(Default)]
-pub(super) struct OpenFiles {
+pub(crate) struct OpenFiles {
     files: BTreeMap<i32, OpenFile>,
     /// The descriptors of the writable stores, in the order in which they were opened.
     stores: Vec<(Offset, i32)>,
@@ -49,18 +49,18 @@ pub(super) struct OpenFiles {
     sync_errno: Arc<Mutex<i32>>,
     /// The number of syncs that the guest itself has asked for.
     #[cfg(test)]
-    pub(super) guest_syncs: Arc<AtomicU64>,
+    pub(crate) guest_syncs: Arc<AtomicU64>,
 }
 
 /// A store that the host syncs for the guest, while the guest runs other calls.
-pub(super) struct StoreSync {
+pub(crate) struct StoreSync {
     file: Arc<FsFile>,
     errno: Arc<Mutex<i32>>,
 }
 
 impl StoreSync {
     /// Syncs the store, and returns the errno. After a failure, all syncs of the guest fail.
-    pub(super) fn run(self) -> i32 {
+    pub(crate) fn run(self) -> i32 {
         let mut errno = lock(&self.errno);
         if *errno == 0 {
             *errno = errno_of(self.file.sync());
@@ -72,28 +72,28 @@ impl StoreSync {
 /// The arguments of `fd_pread` and `fd_pwrite`: the address and length of the iovec array, the position in the file,
 /// and the address for the number of bytes transferred.
 #[derive(Clone, Copy)]
-pub(super) struct Transfer {
-    pub(super) parts: i32,
-    pub(super) len: i32,
-    pub(super) at: i64,
-    pub(super) done: i32,
+pub(crate) struct Transfer {
+    pub(crate) parts: i32,
+    pub(crate) len: i32,
+    pub(crate) at: i64,
+    pub(crate) done: i32,
 }
 
 impl OpenFiles {
-    pub(super) fn opened(&mut self, fd: i32, file: OpenFile) {
+    pub(crate) fn opened(&mut self, fd: i32, file: OpenFile) {
         let base = file.store_base.filter(|_| file.writes);
         self.stores.extend(base.map(|base| (base, fd)));
         self.files.insert(fd, file);
     }
 
-    pub(super) fn closed(&mut self, fd: i32) {
+    pub(crate) fn closed(&mut self, fd: i32) {
         self.stores.retain(|store| store.1 != fd);
         self.files.remove(&fd);
     }
 
     /// Handles `fd_pread` with a single iovec. Returns `None` if the request is invalid or has another form, leaving it
     /// to wasi-common.
-    pub(super) fn read(&self, memory: &mut [u8], fd: i32, transfer: Transfer) -> Option<i32> {
+    pub(crate) fn read(&self, memory: &mut [u8], fd: i32, transfer: Transfer) -> Option<i32> {
         let file = self.files.get(&fd).filter(|file| file.reads)?;
         let (part, done) = transfer.ranges(memory)?;
         let position = transfer.at.cast_unsigned();
@@ -104,7 +104,7 @@ impl OpenFiles {
     }
 
     /// Handles `fd_pwrite` in the same way as [`OpenFiles::read`] handles `fd_pread`.
-    pub(super) fn write(&mut self, memory: &mut [u8], fd: i32, transfer: Transfer) -> Option<i32> {
+    pub(crate) fn write(&mut self, memory: &mut [u8], fd: i32, transfer: Transfer) -> Option<i32> {
         let file = self.files.get_mut(&fd)?;
         (file.writes && !file.is_revoked.load(Relaxed)).then_some(())?;
         let (part, done) = transfer.ranges(memory)?;
@@ -118,7 +118,7 @@ impl OpenFiles {
     }
 
     /// Handles `fd_datasync` and `fd_sync`. Returns `None` if `fd` is not a known open file.
-    pub(super) fn sync(&mut self, fd: i32) -> Option<i32> {
+    pub(crate) fn sync(&mut self, fd: i32) -> Option<i32> {
         let file = self.files.get_mut(&fd)?;
         file.write_back = WriteBack::after_sync();
         #[cfg(test)]
@@ -130,7 +130,7 @@ impl OpenFiles {
     }
 
     /// Returns the store of this segment. The guest may still have a file open that had its name before a truncation.
-    pub(super) fn store_sync(&mut self, base: Offset) -> Option<StoreSync> {
+    pub(crate) fn store_sync(&mut self, base: Offset) -> Option<StoreSync> {
         let (_, newest) = self.stores.iter().rfind(|store| store.0 == base)?;
         let file = self.files.get_mut(newest)?;
         file.write_back = WriteBack::after_sync();
@@ -164,13 +164,13 @@ impl Transfer {
 }
 
 /// Returns the addresses of a span, or `None` if they exceed the address space.
-pub(super) fn range_of(span: Span) -> Option<Range<usize>> {
+pub(crate) fn range_of(span: Span) -> Option<Range<usize>> {
     let start = usize::try_from(span.ptr).ok()?;
     Some(start..start.checked_add(usize::try_from(span.len).ok()?)?)
 }
 
 /// Converts an error to an errno. Returning an error that is not an errno would trap the guest.
-pub(super) fn for_guest(error: impl Into<Error>) -> Error {
+pub(crate) fn for_guest(error: impl Into<Error>) -> Error {
     match error.into().downcast() {
         Ok(errno) => errno.into(),
         Err(other) => match other.downcast_ref::<io::Error>().map(io::Error::kind) {
@@ -208,7 +208,7 @@ mod tests {
     use wiggle::run_in_dummy_executor as run;
 
     use super::{super::directory::GuestDir, *};
-    use crate::Mode;
+    use proglog_engine::Mode;
 
     const FD: i32 = 7;
 

@@ -26,7 +26,7 @@ thread_local! {
 }
 
 /// Advances the engines' epochs while calls are running. After a few idle ticks, its thread sleeps until the next call.
-pub(super) struct Ticker {
+pub(crate) struct Ticker {
     shared: Arc<Shared>,
     thread: Thread,
 }
@@ -46,12 +46,12 @@ struct Counter {
 }
 
 /// A guard that marks a call as running until the guard is dropped.
-pub(super) struct Call<'a> {
+pub(crate) struct Call<'a> {
     counter: &'a Counter,
 }
 
 impl Ticker {
-    pub(super) fn start(engines: Vec<Engine>) -> std::io::Result<Self> {
+    pub(crate) fn start(engines: Vec<Engine>) -> std::io::Result<Self> {
         let shared = Arc::<Shared>::default();
         let of_thread = Arc::clone(&shared);
         let spawned = thread::Builder::new()
@@ -62,7 +62,7 @@ impl Ticker {
     }
 
     /// Registers a running call.
-    pub(super) fn call(&self) -> Call<'_> {
+    pub(crate) fn call(&self) -> Call<'_> {
         let shared = &*self.shared;
         let counter = &shared.counters[COUNTER.with(|it| *it)];
         counter.begun.fetch_add(1, SeqCst);
@@ -81,7 +81,7 @@ impl Drop for Call<'_> {
 }
 
 /// Returns the number of epochs after which a call has exceeded `timeout`.
-pub(super) fn epochs(timeout: Duration) -> u64 {
+pub(crate) fn epochs(timeout: Duration) -> u64 {
     let ticks = timeout.as_nanos().div_ceil(TICK.as_nanos());
     // Limit the number to 13 years, because wasmtime adds it to the current epoch without checking for overflow.
     let ticks = u32::try_from(ticks).unwrap_or(u32::MAX);

@@ -3,7 +3,8 @@
 use proglog::embed::system::{AddressShare, PerProcess};
 use wasmtime::{Engine, InstancePre, Linker, Module};
 
-use super::{lazy::TryLazy, ticker::Ticker, wasi};
+use super::ticker::Ticker;
+use crate::{lazy::TryLazy, wasi};
 
 include!("wasm_config.rs");
 
@@ -33,7 +34,7 @@ impl Runtime {
 
 /// Returns the ticker of the process, and starts it on the first call.
 #[inline]
-pub(super) fn ticker() -> Result<&'static Ticker, String> {
+pub(crate) fn ticker() -> Result<&'static Ticker, String> {
     fn start() -> Result<Ticker, String> {
         let Runtime { reserved, checked } = Runtime::get()?;
         Ticker::start(vec![reserved.clone(), checked.clone()]).map_err(|e| e.to_string())
@@ -44,7 +45,7 @@ pub(super) fn ticker() -> Result<&'static Ticker, String> {
 
 /// A compiled guest that is ready to be instantiated. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct GuestModule {
+pub(crate) struct GuestModule {
     reserved: InstancePre<wasi::State>,
     /// The build for when address space is short. It is loaded only then.
     checked: Option<&'static TryLazy<InstancePre<wasi::State>>>,
@@ -52,7 +53,7 @@ pub(super) struct GuestModule {
 
 impl GuestModule {
     /// Returns the proglog module, in the most optimized build that this processor supports.
-    pub(super) fn log() -> Result<&'static Self, String> {
+    pub(crate) fn log() -> Result<&'static Self, String> {
         /// Loads one of the files that build.rs created.
         macro_rules! load {
             ($name:literal, $bounds:expr) => {
@@ -77,7 +78,7 @@ impl GuestModule {
     }
 
     /// Returns the build for one more guest, and the address space that the guest must hold while it lives.
-    pub(super) fn choose(&self) -> (&InstancePre<wasi::State>, Option<AddressShare>) {
+    pub(crate) fn choose(&self) -> (&InstancePre<wasi::State>, Option<AddressShare>) {
         let share = AddressShare::take(RESERVED_BYTES);
         let checked = self.checked.filter(|_| share.is_none());
         (
@@ -94,7 +95,7 @@ impl GuestModule {
     ///
     /// As for [`load`].
     #[cfg(test)]
-    pub(super) unsafe fn load(compiled: &[u8]) -> Result<Self, String> {
+    pub(crate) unsafe fn load(compiled: &[u8]) -> Result<Self, String> {
         // SAFETY: the caller guarantees that the bytes come from wasmtime's compiler.
         let reserved = unsafe { load(compiled, Bounds::Reserved)? };
         Ok(Self {

@@ -9,7 +9,7 @@ use proglog_engine::lock;
 
 /// A writer that stores the first [`BYTES_MAX`] bytes.
 #[derive(Clone, Default)]
-pub(super) struct GuestStderr {
+pub(crate) struct GuestStderr {
     bytes: Arc<Mutex<Vec<u8>>>,
 }
 
@@ -17,7 +17,7 @@ const BYTES_MAX: usize = 4096;
 
 impl GuestStderr {
     /// Returns the text on one line, or `None` if there is no text.
-    pub(super) fn text(&self) -> Option<String> {
+    pub(crate) fn text(&self) -> Option<String> {
         let bytes = lock(&self.bytes);
         let text = String::from_utf8_lossy(&bytes);
         let mut words = text.split_whitespace().peekable();

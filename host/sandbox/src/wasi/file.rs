@@ -25,10 +25,10 @@ use wasi_common::{
 
 use super::files::for_guest;
 
-pub(super) struct GuestFile {
-    pub(super) file: Arc<FsFile>,
+pub(crate) struct GuestFile {
+    pub(crate) file: Arc<FsFile>,
     /// See [`GuestDir::revoke`](super::directory::GuestDir::revoke).
-    pub(super) is_revoked: Arc<AtomicBool>,
+    pub(crate) is_revoked: Arc<AtomicBool>,
 }
 
 impl GuestFile {
