@@ -186,8 +186,8 @@ pub mod embed {
     #[cfg(not(target_family = "wasm"))]
     pub use crate::{
         log::{
-            AppendQueue, AppendTarget, Postponed, Subscribers, TimedWake, Unfinished, Waiting,
-            retention_interval, wait_for_journal,
+            Alarm, AppendQueue, AppendTarget, Inbox, Postponed, Sleeper, Subscribers, TimedWake,
+            Truncation, Unfinished, Waiting, Worker, retention_interval, wait_for_journal,
         },
         storage::fs::{CopyOwner, system},
     };

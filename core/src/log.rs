@@ -50,8 +50,11 @@ pub use self::{
     shared::{
         awaited::queue::{AppendQueue, AppendTarget},
         background::retention_interval,
-        subscribers::{Postponed, Subscribers, Waiting},
-        worker::alarm::TimedWake,
+        subscribers::{Postponed, Sleeper, Subscribers, Truncation, Waiting},
+        worker::{
+            Inbox, Worker,
+            alarm::{Alarm, TimedWake},
+        },
     },
 };
 pub use self::{

@@ -57,6 +57,10 @@ pub struct Options {
     #[serde(skip)]
     #[cfg_attr(target_family = "wasm", allow(dead_code, reason = "the host waits"))]
     pub(crate) ignores_journal: bool,
+    /// See [`Options::monotonic_clock`].
+    #[serde(skip)]
+    #[cfg(target_os = "wasi")]
+    pub(crate) monotonic_clock: Clock,
 }
 
 impl Default for Options {
@@ -74,6 +78,8 @@ impl Default for Options {
             open_segments_max: NonZero::<u8>::MIN.saturating_add(31),
             prepare_bytes_max: 4 << 20,
             ignores_journal: false,
+            #[cfg(target_os = "wasi")]
+            monotonic_clock: Clock::NONE,
         }
     }
 }
@@ -187,15 +193,22 @@ impl Options {
         self
     }
 
-    internal! {
-        /// Returns the segment size that replaces the default one, if retention's size limit is too small for that.
-        #[must_use]
-        pub fn reduced_segment_bytes(&self) -> Option<u64> {
-            let is_default = self.segment_bytes_max == SEGMENT_BYTES_DEFAULT;
-            let limit =
-                (self.retention.bytes_max).filter(|&it| is_default && it < SEGMENT_BYTES_DEFAULT)?;
-            Some((limit / 8).max(4 << 10))
-        }
+    /// Sets the clock for durations, in milliseconds since any fixed moment. Without one, they are measured on
+    /// [`Options::clock`], whose jumps then go unnoticed.
+    #[cfg(all(feature = "internals", target_os = "wasi"))]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn monotonic_clock(mut self, clock: Clock) -> Self {
+        self.monotonic_clock = clock;
+        self
+    }
+
+    /// Returns the segment size that replaces the default one, if retention's size limit is too small for that.
+    pub(crate) fn reduced_segment_bytes(&self) -> Option<u64> {
+        let is_default = self.segment_bytes_max == SEGMENT_BYTES_DEFAULT;
+        let limit =
+            (self.retention.bytes_max).filter(|&it| is_default && it < SEGMENT_BYTES_DEFAULT)?;
+        Some((limit / 8).max(4 << 10))
     }
 
     pub(crate) fn index_entries_max(&self) -> u64 {
@@ -362,26 +375,24 @@ impl Retention {
         self
     }
 
-    internal! {
-        /// Returns how many of the newest segments stay under a size limit, given the sizes of their stores, the newest first.
-        /// Set `spares_large` if [the segments were reduced](Options::reduced_segment_bytes) for this limit.
-        pub fn segments_kept<E>(
-            limit: u64,
-            spares_large: bool,
-            store_bytes: impl Iterator<Item = Result<u64, E>>,
-        ) -> Result<usize, E> {
-            let (mut count, mut total) = (0, 0_u64);
-            for bytes in store_bytes {
-                let bytes = bytes?;
-                let is_spared = count == 0 || spares_large && total < limit && bytes > limit / 4;
-                total = total.saturating_add(bytes);
-                if total > limit && !is_spared {
-                    break;
-                }
-                count += 1;
+    /// Returns how many of the newest segments stay under a size limit, given the sizes of their stores, the newest first.
+    /// Set `spares_large` if [the segments were reduced](Options::reduced_segment_bytes) for this limit.
+    pub(crate) fn segments_kept<E>(
+        limit: u64,
+        spares_large: bool,
+        store_bytes: impl Iterator<Item = Result<u64, E>>,
+    ) -> Result<usize, E> {
+        let (mut count, mut total) = (0, 0_u64);
+        for bytes in store_bytes {
+            let bytes = bytes?;
+            let is_spared = count == 0 || spares_large && total < limit && bytes > limit / 4;
+            total = total.saturating_add(bytes);
+            if total > limit && !is_spared {
+                break;
             }
-            Ok(count)
+            count += 1;
         }
+        Ok(count)
     }
 
     pub(crate) fn is_unlimited(&self) -> bool {

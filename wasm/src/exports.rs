@@ -331,6 +331,26 @@ extern "C" fn proglog_replacements(handle: i32) -> i64 {
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn proglog_set_retention(bytes_max: i64, age_max_ms: i64) -> i64 {
+    number(|session| session.set_retention(bytes_max, age_max_ms))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_retain(handle: i32, is_whole: i32) -> i32 {
+    number(|session| session.retain(handle, is_whole != 0))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_clock_ahead(handle: i32) -> i64 {
+    number(|session| session.clock_ahead(handle))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_close_idle_files(handle: i32) -> i32 {
+    status(|session| session.close_idle_files(handle))
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn proglog_last_error_fields() -> i64 {
     packed(Session::last_error_fields)
 }

@@ -2,6 +2,7 @@
 
 mod host_sync;
 mod native_host;
+mod retention;
 mod steps;
 #[cfg(test)]
 mod tests;
@@ -22,7 +23,7 @@ use proglog::{
 };
 use serde::Serialize;
 
-use self::steps::Begun;
+use self::{retention::with_retention, steps::Begun};
 use crate::{
     Buffers, Storage,
     abi::{self, Conflict, ErrorFields, Expected, Flags, Promise, Span, Status},
@@ -47,6 +48,8 @@ pub struct Session<S: Storage> {
     storage: S,
     /// Handles are not reused, so that the handle of a closed log stays invalid.
     next_handle: i32,
+    /// The retention of the next log that is opened.
+    retention: Retention,
     buffers: Buffers,
     result: Held,
     /// The memory of the last `read_batch`, reused by the next one.
@@ -113,6 +116,7 @@ impl<S: Storage> Session<S> {
             storage,
             logs: Vec::new(),
             next_handle: 1,
+            retention: Retention::new(),
             buffers: Buffers::default(),
             result: Held::Bytes(Vec::new()),
             block: Vec::new(),
@@ -168,6 +172,7 @@ impl<S: Storage> Session<S> {
         ];
         // Check the options before the storage creates anything for the log.
         let (options, read_only) = options_of(flags, numbers)?;
+        let options = with_retention(options, &self.retention);
         let durability = options.durability;
         if !read_only {
             self.require_no_writer(&name)?;
@@ -234,7 +239,9 @@ impl<S: Storage> Session<S> {
         let value = bytes_of(value, &self.buffers)?;
         let timestamp_ms = unsigned("timestamp_ms", timestamp_ms)?;
         let options = open.append_options(promise, expected)?;
-        let record = NewRecord::new(value).timestamp_ms(timestamp_ms);
+        let mut record = NewRecord::new(value).timestamp_ms(timestamp_ms);
+        // A log with an age limit has a clock, which must not give the record another time.
+        record.appended_ms = Some(0);
         if open.is_deferred(options) {
             return result(open.log.append_deferred(&[record], options)?.start);
         }

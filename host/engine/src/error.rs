@@ -126,37 +126,9 @@ impl Error {
         self
     }
 
-    /// Attaches the fields for [`Error::into_log_error`].
-    #[doc(hidden)]
-    pub fn with_fields(mut self, fields: Option<ErrorFields>) -> Self {
+    fn with_fields(mut self, fields: Option<ErrorFields>) -> Self {
         self.details.fields = Fields(fields.map(Box::new));
         self
-    }
-
-    /// Returns the error that a [`proglog::Log`] in `directory` would return. A kind that it lacks becomes an I/O error,
-    /// with this error as its source.
-    #[doc(hidden)]
-    pub fn into_log_error(mut self, directory: &Path) -> proglog::Error {
-        match (self.details.fields.0.take(), self.details.kind) {
-            (Some(fields), _) => (*fields).into(),
-            (None, ErrorKind::InvalidArgument) => {
-                proglog::Error::InvalidArgument(self.details.message)
-            }
-            (None, ErrorKind::ReadOnly) => proglog::Error::ReadOnly,
-            (None, ErrorKind::Closed) => proglog::Error::Closed,
-            (None, _) => proglog::Error::Io {
-                action: "use",
-                file: directory.display().to_string(),
-                source: self.into(),
-            },
-        }
-    }
-
-    /// Returns the error of a later change, if this one has poisoned a log.
-    #[doc(hidden)]
-    pub fn as_poison(&self) -> Self {
-        let cause = crate::outage::cause_of(self);
-        proglog::Error::Poisoned { cause }.into()
     }
 
     pub(crate) fn with_advice(mut self, advice: &str) -> Self {
@@ -246,6 +218,13 @@ impl Error {
 
 impl From<proglog::Error> for Error {
     fn from(error: proglog::Error) -> Self {
+        // The library has no variant for a module that fails or lacks memory, so the sandbox wraps our own error.
+        if let proglog::Error::Io { source, .. } = &error
+            && let Some(own) = source.get_ref().and_then(|it| it.downcast_ref::<Self>())
+            && (own.kind() == ErrorKind::Trapped || source.kind() == io::ErrorKind::OutOfMemory)
+        {
+            return own.clone();
+        }
         Self::new(Status::of(&error).into(), error.to_string())
             .with_conflict(Conflict::of(&error))
             .with_fields(ErrorFields::of(&error))

@@ -1,10 +1,8 @@
 //! The native engine: runs the core library as native code, and reopens the log after a failure.
 
-mod following;
 mod plain;
 
 use std::{
-    iter,
     num::NonZero,
     ops::Range,
     panic::resume_unwind,
@@ -21,7 +19,6 @@ use proglog::{
     storage::{Backend, FileAccess, FsBackend, Limitation},
 };
 
-use self::following::Following;
 pub use self::plain::{fallible, infallible};
 use crate::{
     Engine, Mode, Records, Result, Subscription, forward,
@@ -137,11 +134,12 @@ where
     }
 
     fn truncate_after(&self, offset: Offset) -> Result<()> {
-        following::truncate(&self.inner, offset.next(), |log| log.truncate_after(offset))
+        self.inner
+            .truncate_followed(offset.next(), |log| log.truncate_after(offset))
     }
 
     fn reset(&self) -> Result<()> {
-        following::truncate(&self.inner, Offset(0), Log::reset)
+        self.inner.truncate_followed(Offset(0), Log::reset)
     }
 
     fn visit_records(
@@ -161,15 +159,11 @@ where
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {
-        let log = self.inner.log();
-        match log.and_then(|log| plain::check_start(&log, from)) {
-            Ok(()) => Box::new(Following::new(&self.inner, from)),
-            Err(error) => Box::new(iter::once(Err(error))),
-        }
+        self.inner.scan(from)
     }
 
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
-        Box::new(Following::new(&self.inner, from))
+        self.inner.subscribe(from)
     }
 
     fn clock_ahead(&self) -> Option<Duration> {

@@ -3,8 +3,12 @@
 //! The call that fails returns its error. The next call that changes the log reopens it first, at most once per
 //! [`PAUSE`]. Until reopening succeeds, reads go to the failed log, or to the same directory opened read-only. They
 //! fail if an interrupted reset has left nothing to open.
+//!
+//! A trap of the wasm module says nothing about the disk, so the call that meets it reopens the log at once. The next
+//! sync or close reports the records that it has lost.
 
 mod directory;
+mod following;
 
 use std::{
     collections::BTreeMap,
@@ -23,6 +27,8 @@ use proglog::{
     embed::system::OwningProcess, report::Location,
 };
 
+pub use self::following::Followed;
+pub(crate) use self::following::check_start;
 use crate::{
     Error, ErrorKind, Mode, Result, lock,
     outage::{Outage, OutageReporter, Recovered, cause_of, describe_offsets},
@@ -33,7 +39,7 @@ pub const PAUSE: Duration = Duration::from_secs(1);
 /// How long to wait for the directory lock, which the failed log holds until its running calls end.
 const LOCKED_MAX: Duration = Duration::from_secs(2);
 /// How often to poll when waiting for a condition that sends no notification.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Opens the log in one directory. [`Reopening`] accesses files and the clock only through this trait. The default
 /// methods use the real file system and clock.
@@ -79,6 +85,12 @@ pub trait OpenLog: Send + Sync {
     fn durable_offset(&self) -> Result<Offset>;
     /// Fails if the log takes no more appends. Called before every change, so it must be cheap.
     fn check_poisoned(&self) -> Result<()>;
+    /// Returns whether the log is poisoned because its wasm module was discarded. Must be cheap too.
+    fn has_trapped(&self) -> bool {
+        false
+    }
+    /// Unlocks the directory of a log that [has trapped](Self::has_trapped), although calls may still wait for a sync.
+    fn abandon(&self) {}
     fn close(self) -> Result<()>;
 }
 
@@ -108,24 +120,27 @@ pub struct Reopening<O: Opener> {
     syncs_all: AtomicBool,
     /// If a truncation has failed halfway, the lowest offset at which the log may now end. Otherwise `u64::MAX`.
     truncated_from: AtomicU64,
-    /// Held from the start of a native log's truncation until it is recorded. Lock it before `state`.
-    pub(crate) truncating: Mutex<()>,
+    /// Held from the start of a truncation until it is recorded. Lock it before `state`.
+    truncating: Mutex<()>,
 }
 
-pub(crate) struct State<L> {
+struct State<L> {
     /// Shared with running calls. `None` once the log is closed, and while it is reopened after a reset left no store.
-    pub(crate) log: Option<Arc<L>>,
+    log: Option<Arc<L>>,
     poison: Option<Poison>,
     /// The lowest next offset of each generation that reuses offsets, because its files were replaced or it was truncated.
     shortened: BTreeMap<u64, Offset>,
     /// The generation of the last log that was opened to take changes. Earlier logs are outdated.
-    pub(crate) changed_in: u64,
+    changed_in: u64,
+    /// The offsets of the buffered records that a trap has last lost, until a sync or close reports them.
+    lost: Option<Range<Offset>>,
 }
 
 /// The reason the log rejects appends. It applies until the log is reopened.
 #[derive(Clone)]
 struct Poison {
     cause: String,
+    is_trap: bool,
     /// Why the last attempt to reopen failed.
     refusal: Option<String>,
     /// The records that the failed log had acknowledged. Set when that log is replaced by a read-only log.
@@ -152,6 +167,7 @@ impl<O: Opener> Reopening<O> {
                 poison: None,
                 shortened: BTreeMap::new(),
                 changed_in: 0,
+                lost: None,
             }),
             outage: Outage::new(opener.directory()),
             opener,
@@ -192,13 +208,8 @@ impl<O: Opener> Reopening<O> {
         self.generation.load(SeqCst)
     }
 
-    /// Returns the offset from which offsets are reused, if a reopening after `generation` has shortened the log.
-    pub fn shortened_since(&self, generation: u64) -> Option<Offset> {
-        self.state().shortened_since(generation)
-    }
-
     /// Records a truncation for the subscriptions that have not moved to the reopened log yet.
-    pub(crate) fn note_truncation(&self, next: Offset) {
+    fn note_truncation(&self, next: Offset) {
         let (mut state, generation) = (self.state_mut(), self.generation());
         let lowest = state.shortened.entry(generation).or_insert(next);
         *lowest = next.min(*lowest);
@@ -208,6 +219,22 @@ impl<O: Opener> Reopening<O> {
     pub fn log(&self) -> Result<Arc<O::Log>> {
         self.check_owner()?;
         self.state().log()
+    }
+
+    /// Runs `call`, which changes nothing. After a trap, it runs in the reopened log, unless reopening has failed.
+    #[inline]
+    pub fn query<T>(&self, call: impl FnOnce(&O::Log) -> Result<T>) -> Result<T> {
+        self.check_owner()?;
+        let mut state = self.state();
+        if state.has_trapped() && state.poison.as_ref().is_none_or(|it| it.refusal.is_none()) {
+            drop(state);
+            let _ = self.reopen();
+            state = self.state();
+        }
+        let log = state.log();
+        drop(state);
+        let result = call(&*log?);
+        result.map_err(|e| self.recover_from(e))
     }
 
     /// Returns the current log, unless a call has reported that it failed.
@@ -237,7 +264,9 @@ impl<O: Opener> Reopening<O> {
 
     /// Runs `call`, which changes the log. Reopens the log first if an earlier call reported a failure.
     pub fn change<T>(&self, call: impl FnOnce(&O::Log) -> Result<T>) -> Result<T> {
-        self.run(&self.writable().or_else(|_| self.reopen())?, call)
+        let healthy = self.writable().ok().filter(|log| !log.has_trapped());
+        let result = self.run(&healthy.map_or_else(|| self.reopen(), Ok)?, call);
+        result.map_err(|e| self.recover_from(e))
     }
 
     /// Like [`Reopening::change`], for a call that removes all records at or above `from`. If it fails halfway, these
@@ -248,27 +277,21 @@ impl<O: Opener> Reopening<O> {
             // A log hides the records before it removes any.
             let has_begun = || Ok::<_, Error>(log.next_offset()? <= log.lowest_offset()?.max(from));
             call(log).inspect_err(|_| {
-                if log.check_poisoned().is_err() && has_begun().unwrap_or(true) {
+                if log.has_trapped() || log.check_poisoned().is_err() && has_begun().unwrap_or(true)
+                {
                     self.truncated_from.fetch_min(kept.0, SeqCst);
                 }
             })
         })
     }
 
-    /// Opens a read-only log again if `is_outdated` returns `true` for it.
-    pub fn reopen_reader_if(&self, is_outdated: impl FnOnce(&O::Log) -> bool) -> Result<()> {
-        let _reopening = lock(&self.retry_at);
-        if is_outdated(&*self.log()?) {
-            let log = self.opener.open(Mode::Read, &self.options)?;
-            let _outdated = self.replace(&mut self.state_mut(), log);
-        }
-        Ok(())
-    }
-
-    /// Syncs the log. Does not reopen a failed log, because syncing the reopened log would not make the failed log's
-    /// records durable.
+    /// Syncs the log. Does not reopen it after a failed write or sync, because syncing the reopened log would not make
+    /// the failed log's records durable.
     pub fn sync(&self) -> Result<()> {
-        self.run(&self.writable()?, OpenLog::sync)
+        self.reopen_if_trapped()?;
+        let synced = self.run(&self.writable()?, OpenLog::sync);
+        synced.map_err(|e| self.recover_from(e))?;
+        self.report_loss()
     }
 
     pub fn sync_from_now_on(&self) -> Result<()> {
@@ -291,6 +314,9 @@ impl<O: Opener> Reopening<O> {
         if self.is_inherited() {
             return Ok(());
         }
+        // Find a module that is broken, and let its replacement do the closing. If that fails, so does the attempt below.
+        let _ = self.query(OpenLog::next_offset);
+        let _ = self.reopen_if_trapped();
         let _reopening = lock(&self.retry_at);
         if lost_offsets == LostOffsets::Skip {
             self.notice_background_failure();
@@ -306,13 +332,8 @@ impl<O: Opener> Reopening<O> {
                 );
                 Err(Error::new(ErrorKind::Poisoned, message))
             }
-            _ => closed,
+            _ => closed.and_then(|()| self.report_loss()),
         }
-    }
-
-    /// Waits until a running [`Reopening::close`] has returned.
-    pub fn wait_for_close(&self) {
-        drop(lock(&self.retry_at));
     }
 
     /// Waits for running calls to finish, then takes ownership of the log. Later calls fail. Returns `None` if the log
@@ -341,12 +362,16 @@ impl<O: Opener> Reopening<O> {
     fn run<T>(&self, log: &Arc<O::Log>, call: impl FnOnce(&O::Log) -> Result<T>) -> Result<T> {
         if let Err(error) = log.check_poisoned() {
             self.record_failure(log, &error);
-            return Err(Poison::of(&error).error());
+            return Err(Poison::of(&error, log.has_trapped()).error());
         }
         call(log).map_err(|error| {
             self.record_failure(log, &error);
             if error.kind() != ErrorKind::Poisoned {
                 return error;
+            }
+            if log.has_trapped() {
+                let message = "the wasm module was discarded during another call; this one may or may not have been carried out";
+                return Error::new(ErrorKind::Trapped, message);
             }
             // Report the outcome as unknown: the failed write may have been part of this call.
             let message = format!(
@@ -363,7 +388,9 @@ impl<O: Opener> Reopening<O> {
         if let Err(poisoned) = log.check_poisoned() {
             let mut state = self.state_mut();
             if state.log.as_ref().is_some_and(|it| Arc::ptr_eq(it, log)) {
-                state.poison.get_or_insert_with(|| Poison::of(&poisoned));
+                state
+                    .poison
+                    .get_or_insert_with(|| Poison::of(&poisoned, log.has_trapped()));
             }
         }
         if error.kind().leaves_outcome_unknown() {
@@ -371,14 +398,54 @@ impl<O: Opener> Reopening<O> {
         }
     }
 
-    /// Reopens the log, unless another thread has done so or the last attempt was too recent.
+    /// Reopens the log if `error` is a trap, and adds the outcome to its message.
+    #[cold]
+    fn recover_from(&self, error: Error) -> Error {
+        if error.kind() != ErrorKind::Trapped || self.owner.is_none() {
+            return error;
+        }
+        if let Err(refusal) = self.reopen_if_trapped() {
+            return error.with_advice(&format!("opening the log again failed: {refusal}"));
+        }
+        let lost = self.state().lost.clone();
+        (lost.iter().map(describe_loss))
+            .fold(error, |error, loss| error.with_advice(&loss))
+            .with_advice("the log was opened again and can be used")
+    }
+
+    fn reopen_if_trapped(&self) -> Result<()> {
+        self.check_owner()?;
+        let has_trapped = self.state().has_trapped();
+        has_trapped.then(|| self.reopen()).transpose().map(drop)
+    }
+
+    /// Fails once after a trap has lost records. The call that met the trap may not have come from their appender.
+    fn report_loss(&self) -> Result<()> {
+        let has_lost = self.state().lost.is_some();
+        let lost = has_lost.then(|| self.state_mut().lost.take()).flatten();
+        lost.map_or(Ok(()), |lost| {
+            let error = Error::new(
+                ErrorKind::Trapped,
+                "the wasm module was discarded during an earlier call",
+            );
+            Err(error.with_advice(&describe_loss(&lost)))
+        })
+    }
+
+    /// Reopens the log, unless another thread has done so or the last attempt after a failed write was too recent.
     #[cold]
     fn reopen(&self) -> Result<Arc<O::Log>> {
         self.check_owner()?;
         let mut retry_at = lock(&self.retry_at);
-        if self.state().poison.is_some() && retry_at.is_none_or(|at| at <= self.opener.now()) {
+        if self.log().is_ok_and(|log| log.has_trapped()) {
+            self.notice_background_failure();
+        }
+        let is_trap = self.state().poison.as_ref().map(|poison| poison.is_trap);
+        if is_trap.is_some_and(|it| it || retry_at.is_none_or(|at| at <= self.opener.now())) {
             let reopened = self.reopen_now(LostOffsets::Skip);
-            *retry_at = Some(self.opener.now() + PAUSE);
+            if is_trap == Some(false) {
+                *retry_at = Some(self.opener.now() + PAUSE);
+            }
             reopened?;
             self.state_mut().changed_in = self.generation();
         }
@@ -401,6 +468,9 @@ impl<O: Opener> Reopening<O> {
         };
         let _read_only = self.replace(&mut state, log);
         state.poison = None;
+        if let (true, Recovered::Lost(lost)) = (poison.is_trap, &recovered) {
+            state.lost = Some(lost.clone());
+        }
         self.truncated_from.store(u64::MAX, SeqCst);
         let is_shorter = poison.acknowledged.is_some_and(|it| next < it.next);
         if is_shorter || matches!(recovered, Recovered::AnotherLog { .. }) {
@@ -426,17 +496,22 @@ impl<O: Opener> Reopening<O> {
                 let acknowledged = Acknowledged::by(&*self.log()?);
                 // Let go of the failed log, which then unlocks the directory once its running calls end.
                 let was_truncating = self.truncated_from.load(SeqCst) != u64::MAX;
-                let _failed = if was_truncating && opener.has_no_store() {
+                let failed = if was_truncating && opener.has_no_store() {
                     // A read-only log would wait for the end of the reset, which only a writer can complete.
                     self.state_mut().log.take()
                 } else {
                     let read_only = opener.open(Mode::Read, &self.options.clone().as_stored())?;
                     self.replace(&mut self.state_mut(), read_only)
                 };
+                if let Some(failed) = failed.filter(|_| poison.is_trap) {
+                    failed.abandon();
+                }
                 none.insert(acknowledged)
             }
         };
-        opener.require_quiet()?;
+        if !poison.is_trap {
+            opener.require_quiet()?;
+        }
         let deadline = opener.now() + LOCKED_MAX;
         let log = loop {
             match opener.open(Mode::Write, &self.options) {
@@ -462,7 +537,7 @@ impl<O: Opener> Reopening<O> {
         state.log.replace(Arc::new(log))
     }
 
-    pub(crate) fn state(&self) -> RwLockReadGuard<'_, State<O::Log>> {
+    fn state(&self) -> RwLockReadGuard<'_, State<O::Log>> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -488,7 +563,19 @@ fn kept_by_cut(log: &impl OpenLog, from: Offset) -> Result<Offset> {
     }
 }
 
-impl<L> State<L> {
+fn describe_loss(lost: &Range<Offset>) -> String {
+    let lost = describe_offsets(lost);
+    format!("records acknowledged as buffered are lost ({lost})")
+}
+
+impl<L: OpenLog> State<L> {
+    fn has_trapped(&self) -> bool {
+        match &self.poison {
+            Some(poison) => poison.is_trap,
+            None => self.log.as_ref().is_some_and(|log| log.has_trapped()),
+        }
+    }
+
     fn log(&self) -> Result<Arc<L>> {
         let log = self.log.clone();
         log.ok_or_else(|| match &self.poison {
@@ -497,19 +584,20 @@ impl<L> State<L> {
         })
     }
 
-    pub(crate) fn shortened_since(&self, generation: u64) -> Option<Offset> {
+    fn shortened_since(&self, generation: u64) -> Option<Offset> {
         self.shortened.range(generation + 1..).map(|it| *it.1).min()
     }
 
-    pub(crate) fn is_closed(&self) -> bool {
+    fn is_closed(&self) -> bool {
         self.log.is_none() && self.poison.is_none()
     }
 }
 
 impl Poison {
-    fn of(error: &Error) -> Self {
+    fn of(error: &Error, is_trap: bool) -> Self {
         Self {
             cause: cause_of(error),
+            is_trap,
             refusal: None,
             acknowledged: None,
         }
@@ -520,6 +608,10 @@ impl Poison {
         let refusal = self.refusal.as_ref().map_or(String::new(), |cause| {
             format!(", and the log could not be opened again: {cause}")
         });
+        if self.is_trap {
+            let message = format!("{}{refusal}; nothing was appended", self.cause);
+            return Error::new(ErrorKind::Trapped, message);
+        }
         let message = format!(
             "an earlier write or sync failed ({}){refusal}; nothing was appended; try again in a second",
             self.cause

@@ -23,7 +23,6 @@ mod maintenance;
 mod open;
 mod read;
 mod scan;
-mod shared;
 mod subscription;
 #[cfg(test)]
 mod tests;
@@ -31,18 +30,17 @@ mod tests;
 use std::{
     fmt,
     panic::{RefUnwindSafe, UnwindSafe},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicU64},
 };
 
 #[doc(no_inline)]
 pub use proglog::*;
 
-use self::shared::Shared;
 #[cfg(feature = "stream")]
 pub use self::subscription::SubscriptionStream;
 pub use self::{scan::Scan, subscription::Subscription};
-pub use crate::Limits;
-use crate::timer::Timer;
+pub use crate::guest::Limits;
+use crate::runner::Runner;
 
 /// An append-only, durable log that runs as a wasm module. The module can access the log's directory and nothing else,
 /// and its memory and time are [limited](Limits).
@@ -62,15 +60,29 @@ pub struct Log {
 
 /// What the clones of a log own. Background threads and subscriptions own less, so they do not keep the log open.
 struct Handle {
-    /// Carries out the awaited appends.
-    appender: Timer,
-    shared: Arc<Shared>,
+    runner: Arc<Runner>,
+    recovery_report: report::Report,
+    /// The offsets that were last returned, for when no guest can tell them.
+    lowest: AtomicU64,
+    next: AtomicU64,
+    durable: AtomicU64,
 }
 
 impl Log {
+    /// Returns the runner, unless this is a forked child's copy of a writable log.
     #[inline]
-    fn shared(&self) -> &Shared {
-        &self.handle.shared
+    pub(crate) fn runner(&self) -> Result<&Arc<Runner>> {
+        let runner = &self.handle.runner;
+        runner.check_owner().map(|()| runner)
+    }
+
+    /// Runs a call that changes the log, after the awaited appends have ended.
+    fn change<T>(&self, call: impl FnOnce(&Runner) -> Result<T>) -> Result<T> {
+        let runner = self.runner()?;
+        runner.finish_awaited();
+        let _wakes = proglog::embed::Postponed::begin();
+        runner.check_poisoned()?;
+        call(runner)
     }
 }
 
@@ -89,7 +101,7 @@ impl RefUnwindSafe for SubscriptionStream {}
 impl fmt::Debug for Log {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Log")
-            .field("directory", &self.shared().directory())
+            .field("directory", &self.handle.runner.sandbox.directory)
             .field("lowest_offset", &self.lowest_offset().0)
             .field("next_offset", &self.next_offset().0)
             .field("read_only", &self.is_read_only())
@@ -101,6 +113,7 @@ impl fmt::Debug for Log {
 impl Drop for Handle {
     fn drop(&mut self) {
         // Ignore errors: the next open recovers the log.
-        let _ = self.shared.close();
+        let _ = self.runner.close();
+        self.runner.stop_timers();
     }
 }

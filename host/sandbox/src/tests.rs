@@ -1,15 +1,26 @@
 //! Tests with guests that behave well and guests that do not.
 
-use std::{collections::BTreeMap, fs, ops::Range, path::Path, sync::Arc, time::Instant};
+use std::{
+    collections::BTreeMap,
+    fs,
+    ops::Range,
+    path::Path,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
 
 use proglog::{
-    Clock, Durability, GapCause, Header, Log, NewRecord, Record, Retention, maintain::Compaction,
+    Clock, Durability, GapCause, Header, Log, NewRecord, Offset, Options, Record, Retention,
+    format::Frames, maintain::Compaction,
 };
-use proglog_engine::lock;
+use proglog_engine::{lock, reopening::Reopening};
 use tempfile::TempDir;
 
 use super::*;
-use crate::{Engine, guest::module::GuestModule};
+use crate::{
+    guest::{Fault, Guest, Sandbox, module::GuestModule},
+    runner::Runner,
+};
 
 fn directory() -> TempDir {
     tempfile::tempdir().unwrap()
@@ -70,8 +81,14 @@ impl WasmLog {
         options: Options,
         limits: Limits,
     ) -> Result<Self> {
-        let opener = GuestOpener::new(module, directory, limits, Contract::Engine);
-        Self::open_with(opener, mode, options)
+        // These guests create no files, and a directory without a store is not reopened.
+        fs::write(directory.join("0.store"), "").unwrap();
+        let inner = Reopening::open(
+            Sandbox::with_module(module, directory, limits),
+            mode,
+            options,
+        )?;
+        Ok(Self { inner })
     }
 }
 
@@ -97,13 +114,13 @@ fn put(log: &dyn Engine, values: &[&str]) -> Offset {
 
 /// Destroys the guest's state, so that its next call traps.
 fn overwrite_memory(log: &WasmLog) {
-    let log = log.inner.log().unwrap();
-    let mut guest = lock(&log.runner.guest);
+    let runner = runner(log);
+    let mut guest = lock(&runner.guest);
     guest.as_mut().unwrap().overwrite_memory(0xa5);
 }
 
 fn runner(log: &WasmLog) -> Arc<Runner> {
-    Arc::clone(&log.inner.log().unwrap().runner)
+    Arc::clone(log.inner.log().unwrap().runner().unwrap())
 }
 
 /// Makes the main guest trap in a call of this thread.
@@ -118,8 +135,8 @@ fn trap(log: &WasmLog) {
 /// Writes a record to the store, and leaves it waiting for a sync that never ends.
 fn write_unpublished(log: &WasmLog, value: &str) -> Offset {
     let written = log.call(|guest| {
-        let (offset, ticket) = guest.append(&[value.into()], Durability::Synced.into(), 0)?;
-        guest.begin_sync(&ticket.unwrap())?;
+        let (offset, _) = guest.append(&[value.into()], Durability::Synced.into(), 0)?;
+        guest.begin_sync()?;
         Ok(offset)
     });
     written.unwrap()
@@ -133,13 +150,14 @@ fn assert_discarded<T>(log: &WasmLog, result: Result<T>, reason: &str) {
     assert_eq!(error.kind(), ErrorKind::Trapped, "{error}");
     let message = error.to_string();
     assert!(message.contains(reason), "{message}");
-    assert!(
-        message.contains("No acknowledged record is lost"),
-        "{message}"
-    );
+    assert!(!message.contains("lost"), "{message}");
     assert!(message.contains("opened again"), "{message}");
-    // This guest's `next_offset` counts its own calls, so 1 shows that the guest is new.
-    assert_eq!(log.next_offset(), Ok(Offset(1)), "after: {message}");
+    // This guest's `clock_ahead` counts its own calls, so 1 shows that the guest is new.
+    assert_eq!(
+        log.clock_ahead(),
+        Some(Duration::from_millis(1)),
+        "after: {message}"
+    );
 }
 
 #[test]
@@ -367,6 +385,12 @@ fn a_scan_of_a_log_that_always_begins_later_ends() {
     let error = scan.next().unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::OffsetOutOfRange);
     assert!(scan.next().is_none());
+    let inner = log.inner.log().unwrap();
+    let scanned = Vec::from_iter(sandboxed::Log::scan(&inner, ..));
+    assert!(matches!(
+        scanned[..],
+        [Err(proglog::Error::OffsetOutOfRange { .. })]
+    ));
 }
 
 #[test]
@@ -414,14 +438,14 @@ fn the_timer_syncs_buffered_and_written_records() {
         assert!(began.elapsed() >= interval, "{:?}", began.elapsed());
     }
 
-    // If the guest breaks during a timer's sync, the next append returns the error.
-    let records = [NewRecord::new("x")];
+    // If the guest breaks during a timer's sync, the next append reopens the log, and the next sync reports the loss.
+    let (records, first) = ([NewRecord::new("x")], runner(&log));
     loop {
         log.append_batch_with(&records, Durability::Buffered.into())
             .unwrap();
         let is_overwritten = log.call(|guest| {
-            // If this thread was delayed, the timer has synced the record, or has at least written it.
-            let awaits_timer = guest.buffered_end.is_some();
+            // If this thread was delayed, the timer has synced the record.
+            let awaits_timer = guest.durable_offset()? < guest.next_offset()?;
             if awaits_timer {
                 guest.append_batch(&records, Durability::Buffered.into(), 0)?;
                 guest.overwrite_memory(0xa5);
@@ -432,8 +456,9 @@ fn the_timer_syncs_buffered_and_written_records() {
             break;
         }
     }
-    threads::wait_until(|| lock(&runner(&log).unreported).is_some());
-    let error = log.append_batch(&records).unwrap_err();
+    threads::wait_until(|| first.has_trapped());
+    assert_eq!(log.append_batch(&records).unwrap().start, first.lost_end());
+    let error = log.sync().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Trapped);
     assert!(error.to_string().contains("are lost"), "{error}");
     log.append_batch(&records).unwrap();
@@ -510,19 +535,16 @@ fn a_guest_that_lies_is_replaced() {
     assert!(scan.next().is_none());
     drop(scan);
     assert_discarded(&log, lied, "invalid record at offset 4");
-    let lied = log.scan(Offset(5)).next().unwrap();
-    assert_discarded(&log, lied, "invalid record at offset 5");
     assert_discarded(
         &log,
         log.truncate_before(Offset(0)),
         "5 instead of a status",
     );
-    assert_discarded(&log, log.truncate_after(Offset(9)), "not a status");
+    assert_discarded(&log, log.truncate_after(Offset(200)), "not a status");
     assert_discarded(&log, log.lowest_offset(), "not a status");
     assert_discarded(&log, log.locate(Offset(0)), "an invalid location");
     assert_discarded(&log, log.producer_last(b"a"), "not 16 bytes");
-    assert_discarded(&log, log.producer_last(b"ab"), "a conflict that is not");
-    assert_discarded(&log, log.recovery_report(), "report that cannot be read");
+    assert_discarded(&log, log.producer_last(b"ab"), "fields that cannot be read");
     assert_discarded(&log, log.segments(), "report that cannot be read");
     assert_discarded(
         &log,
@@ -549,16 +571,12 @@ fn a_guest_that_lies_is_replaced() {
 fn a_guest_that_refuses_is_kept() {
     let directory = directory();
     let log = unruly(directory.path());
-    assert_eq!(log.next_offset(), Ok(Offset(1)));
     let error = log.read(Offset(9)).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::OffsetOutOfRange);
+    assert_eq!(error.kind(), ErrorKind::InvalidArgument);
     assert_eq!(error.to_string(), "it is in a bad mood");
     let batch = [NewRecord::new("x"), NewRecord::new("y")];
-    assert_eq!(
-        log.append_batch(&batch).unwrap_err().kind(),
-        ErrorKind::TooLarge
-    );
-    assert_eq!(log.next_offset(), Ok(Offset(2)));
+    assert_eq!(log.append_batch(&batch), Err(error));
+    assert_eq!(log.generation(), 0);
 }
 
 #[test]
@@ -566,9 +584,9 @@ fn a_guest_has_no_more_files_open_than_it_may() {
     let directory = directory();
     let log = unruly(directory.path());
     let most = u64::from(wasi::OPEN_FILES_MAX);
-    assert_eq!(log.durable_offset(), Ok(Offset(most)));
+    assert_eq!(log.first_since(0), Ok(Offset(most)));
     // The guest closed one file, so it can open one more.
-    assert_eq!(log.durable_offset(), Ok(Offset(1)));
+    assert_eq!(log.first_since(0), Ok(Offset(1)));
 }
 
 #[test]
@@ -892,7 +910,7 @@ fn closing_says_so_when_it_could_not() {
     let mend = || fs::rename(&moved, &store).unwrap();
 
     let error = Box::new(broken()).close().unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Io, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Trapped, "{error}");
     assert!(error.to_string().contains("0.store"), "{error}");
     mend();
 

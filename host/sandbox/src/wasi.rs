@@ -26,7 +26,7 @@ use wiggle::{GuestMemory, run_in_dummy_executor};
 
 pub(crate) use self::{
     directory::GuestDir,
-    files::{StoreSync, range_of},
+    files::{StoreSync, os_error_of, range_of},
     memory::{MemoryShare, Reclaim},
 };
 use self::{
@@ -47,7 +47,7 @@ pub(crate) struct State {
     /// The descriptors with which the guest has opened its directory, to list or sync it.
     directory_fds: BTreeSet<i32>,
     /// Number of files that the guest has open, including `directory_fds`.
-    open_files: u32,
+    pub(crate) open_files: u32,
     pub(crate) directory: GuestDir,
     pub(crate) limits: MemoryShare,
     pub(crate) guest_stderr: GuestStderr,

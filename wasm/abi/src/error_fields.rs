@@ -26,8 +26,8 @@ macro_rules! error_fields {
                 /// The name of an [`ErrorKind`].
                 kind: String,
                 message: String,
-                /// The operating system's error number. The module has none, because WASI's numbers are its own.
-                #[serde(skip)]
+                /// The operating system's error number. The module gives WASI's.
+                #[serde(default, skip_serializing_if = "Option::is_none")]
                 os_error: Option<i32>,
             },
         }

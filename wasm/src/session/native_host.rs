@@ -4,6 +4,7 @@ use proglog::{Error, Log};
 
 use super::{
     Failure, Held, Input, Session, invalid, json, log, offset_arg, open_log, options_of, unsigned,
+    with_retention,
 };
 use crate::{Storage, abi::ErrorFields};
 
@@ -35,6 +36,16 @@ impl<S: Storage> Session<S> {
     pub fn replacements(&self, handle: i32) -> Result<i64, Box<Failure>> {
         require_support()?;
         Ok(log(&self.logs, handle)?.replacements().cast_signed())
+    }
+
+    /// Seals the full segments, and closes the files of all but the active one.
+    ///
+    /// # Errors
+    ///
+    /// The handle is invalid, or the log returns an error.
+    pub fn close_idle_files(&mut self, handle: i32) -> Result<(), Box<Failure>> {
+        require_support()?;
+        Ok(log(&self.logs, handle)?.close_idle_files()?)
     }
 
     /// Calls [`Log::reserve`].
@@ -93,6 +104,7 @@ impl<S: Storage> Session<S> {
         require_support()?;
         let name = self.name_of(name)?;
         let (options, is_plan) = options_of(flags, numbers)?;
+        let options = with_retention(options, &self.retention);
         self.require_no_writer(&name)?;
         // Fail if the directory is missing. Opening it for writing would create it.
         self.storage.open(&name, true)?;
@@ -121,7 +133,7 @@ pub(super) fn fields_of(error: &Error) -> Option<ErrorFields> {
 }
 
 #[inline(always)]
-fn require_support() -> Result<(), Box<Failure>> {
+pub(super) fn require_support() -> Result<(), Box<Failure>> {
     match IS_SUPPORTED {
         true => Ok(()),
         false => Err(invalid("only the module for WASI hosts has this function")),

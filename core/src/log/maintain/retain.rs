@@ -110,6 +110,26 @@ impl<B: Backend> Log<B> {
         }
     }
 
+    /// Removes a few expired segments, as an append does, and returns whether another call may remove more. Only the
+    /// wasm module uses this.
+    #[cfg(feature = "internals")]
+    #[doc(hidden)]
+    pub fn enforce_retention_briefly(&self) -> Result<bool> {
+        let (retainer, lowest) = (&self.shared.retainer, self.lowest_offset());
+        retainer.enforce_briefly()?;
+        Ok(retainer.is_due() && self.lowest_offset() > lowest)
+    }
+
+    /// Seals the full segments, and closes the files of all but the active one. Only the wasm module uses this.
+    #[cfg(feature = "internals")]
+    #[doc(hidden)]
+    pub fn close_idle_files(&self) -> Result<()> {
+        drop(self.shared.writer.lock()?);
+        self.shared.commit.lead().seal_all()?;
+        drop(self.shared.segments.close_sealed());
+        Ok(())
+    }
+
     /// Seals the active segment, unless it is empty, so that retention can remove it. Only the wasm module uses this.
     #[cfg(feature = "internals")]
     #[doc(hidden)]

@@ -169,8 +169,7 @@ impl AgeClock {
     }
 
     /// Returns the error for a request to enforce retention, if [`AgeClock::guard`] has kept expired records.
-    #[must_use]
-    pub fn distrusted() -> Error {
+    pub(super) fn distrusted() -> Error {
         Error::InvalidArgument(
             "expired records were kept, because the clock is more than a day ahead of the time that the log expects; \
              if the clock is right, call enforce_retention_with, which trusts it"

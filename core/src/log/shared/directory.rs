@@ -69,7 +69,7 @@ impl<B: Backend> Directory<B> {
     }
 
     /// Returns the time since some fixed moment, for measuring durations. Native builds use a clock that never goes
-    /// backwards. In wasm the only clock is the one in the options, and there may be none.
+    /// backwards. In wasm the only clocks are those in the options, and there may be none.
     pub(crate) fn now(&self) -> Option<Duration> {
         #[cfg(not(target_family = "wasm"))]
         {
@@ -78,6 +78,10 @@ impl<B: Backend> Directory<B> {
             use crate::sync::{Instant, statics};
             statics! { static START: LazyLock<Instant> = LazyLock::new(Instant::now); }
             Some(START.elapsed())
+        }
+        #[cfg(target_os = "wasi")]
+        if let Some(ms) = self.options.monotonic_clock.now_ms() {
+            return Some(Duration::from_millis(ms));
         }
         #[cfg(target_family = "wasm")]
         self.options.clock.now_ms().map(Duration::from_millis)

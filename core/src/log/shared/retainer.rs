@@ -121,6 +121,8 @@ impl<B: Backend> Retainer<B> {
         match self.truncator.try_lock().map_or(Ok(()), remove) {
             // A file that another program holds must not fail the append. The next segment tries again.
             Err(e) if e.is_held() && e.is_unchanged() => Ok(()),
+            // The module's appends fail only where those of a log with threads would.
+            Err(_) if cfg!(target_os = "wasi") && self.directory.status().may_write() => Ok(()),
             removed => removed,
         }
     }

@@ -50,10 +50,12 @@ use crate::{
 };
 
 pub use postponed::Postponed;
+#[cfg(not(target_family = "wasm"))]
+pub(crate) use postponed::wake_each;
+#[cfg(not(target_family = "wasm"))]
+pub use waiting::Sleeper;
 #[cfg(any(not(target_family = "wasm"), feature = "stream"))]
 pub use waiting::Waiting;
-#[cfg(not(target_family = "wasm"))]
-pub(crate) use {postponed::wake_each, waiting::Sleeper};
 
 /// The subscriptions of a log.
 #[derive(Debug, Default)]
@@ -77,7 +79,7 @@ struct Wakers {
 
 /// The lowest offset to which the log was truncated since the subscription last checked.
 #[derive(Debug)]
-pub(crate) struct Truncation(AtomicU64);
+pub struct Truncation(AtomicU64);
 
 /// The value that means no truncation.
 const NONE: u64 = u64::MAX;
@@ -111,7 +113,7 @@ impl Subscribers {
     }
 
     /// Registers a subscription or a rewrite, and returns the slot through which it is notified of truncations.
-    pub(crate) fn watch_truncations(&self) -> Arc<Truncation> {
+    pub fn watch_truncations(&self) -> Arc<Truncation> {
         let truncation = Arc::new(Truncation(NONE.into()));
         let mut truncations = lock(&self.truncations);
         if truncations.len() == truncations.capacity() {
@@ -128,7 +130,7 @@ impl Subscribers {
     ///
     /// Each truncation calls this twice: before new records can appear at these offsets, and after the old ones have
     /// become unreadable. The second call is for a subscription that seeks back and rereads old records in between.
-    pub(crate) fn notify_truncated(&self, next: Offset) {
+    pub fn notify_truncated(&self, next: Offset) {
         for truncation in lock(&self.truncations).iter().filter_map(Weak::upgrade) {
             truncation.note(next);
         }
@@ -147,7 +149,8 @@ impl Subscribers {
 }
 
 impl Truncation {
-    pub(crate) fn note(&self, next: Offset) {
+    /// Notes a truncation that only this watcher has found.
+    pub fn note(&self, next: Offset) {
         self.0.fetch_min(next.0, Release);
     }
 
@@ -162,7 +165,7 @@ impl Truncation {
     }
 
     /// Returns the lowest offset to which the log was truncated since the last call.
-    pub(crate) fn take(&self) -> Option<Offset> {
+    pub fn take(&self) -> Option<Offset> {
         self.is_pending()
             .then(|| Offset(self.0.swap(NONE, Acquire)))
             .filter(|to| to.0 != NONE)
@@ -262,14 +265,15 @@ mod waiting {
     /// A thread that sleeps until it is woken.
     #[cfg(not(target_family = "wasm"))]
     #[derive(Debug)]
-    pub(crate) struct Sleeper {
+    pub struct Sleeper {
         thread: Thread,
         woken: AtomicBool,
     }
 
     #[cfg(not(target_family = "wasm"))]
     impl Sleeper {
-        pub(crate) fn new() -> Arc<Self> {
+        /// Returns a sleeper for the calling thread.
+        pub fn new() -> Arc<Self> {
             Arc::new(Self {
                 thread: thread::current(),
                 woken: false.into(),
@@ -277,7 +281,7 @@ mod waiting {
         }
 
         /// Sleeps until the thread is woken, or until the given time.
-        pub(crate) fn sleep(&self, until: Option<Instant>) {
+        pub fn sleep(&self, until: Option<Instant>) {
             // The thread may have been unparked for another reason.
             while !self.woken.load(Acquire) {
                 let Some(until) = until else {

@@ -1,5 +1,10 @@
 //! A background thread that runs only while it has tasks. `background.rs` has the code that such threads run.
 
+#![cfg_attr(
+    target_family = "wasm",
+    allow(unreachable_pub, reason = "only native programs use it")
+)]
+
 #[cfg(not(target_family = "wasm"))]
 pub(crate) mod alarm;
 
@@ -20,7 +25,7 @@ type Spawn = Box<dyn Fn() -> Option<JoinHandle<()>> + Send + Sync + UnwindSafe +
 
 /// The pending tasks `T` of a background thread, and that thread if it is running.
 #[derive(Default)]
-pub(crate) struct Worker<T> {
+pub struct Worker<T> {
     /// Empty if the log has no threads.
     spawn: OnceLock<Spawn>,
     is_running: AtomicBool,
@@ -28,18 +33,20 @@ pub(crate) struct Worker<T> {
     changed: Condvar,
 }
 
+/// What the lock of a [`Worker`] protects.
 #[derive(Default)]
-pub(crate) struct Inbox<T> {
-    pub(crate) tasks: T,
+pub struct Inbox<T> {
+    /// What the thread has to do.
+    pub tasks: T,
     /// Whether the thread must end, and no other may start.
-    pub(crate) is_stopped: bool,
+    pub is_stopped: bool,
     thread: Option<JoinHandle<()>>,
 }
 
 impl<T> Worker<T> {
     /// Adds tasks, and starts the thread if necessary. Returns `false` if there is no thread: the caller then has to
     /// do the work.
-    pub(crate) fn submit(&self, add: impl FnOnce(&mut T)) -> bool {
+    pub fn submit(&self, add: impl FnOnce(&mut T)) -> bool {
         let Some(spawn) = self
             .spawn
             .get()
@@ -66,12 +73,13 @@ impl<T> Worker<T> {
         self.spawn.get().is_some()
     }
 
-    pub(crate) fn is_running(&self) -> bool {
+    /// Returns whether the thread exists. That changes only under the lock.
+    pub fn is_running(&self) -> bool {
         self.is_running.load(Acquire)
     }
 
     /// Stops the thread for good, and waits until it has finished its current task.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         let mut inbox = self.lock();
         inbox.is_stopped = true;
         let thread = inbox.thread.take();
@@ -85,24 +93,26 @@ impl<T> Worker<T> {
         self.is_running.store(false, Release);
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Inbox<T>> {
+    /// Locks the tasks.
+    pub fn lock(&self) -> MutexGuard<'_, Inbox<T>> {
         lock(&self.inbox)
     }
 }
 
 #[cfg(not(target_family = "wasm"))]
 impl<T> Worker<T> {
-    pub(crate) fn enable(&self, spawn: Spawn) {
+    /// Allows the worker to start its thread.
+    pub fn enable(&self, spawn: Spawn) {
         let _ = self.spawn.set(spawn);
     }
 
     /// Returns the condition variable on which the thread waits for tasks, with the guard of [`Worker::lock`].
-    pub(crate) fn changed(&self) -> &Condvar {
+    pub fn changed(&self) -> &Condvar {
         &self.changed
     }
 
     /// Detaches the calling thread, which must then return. The next task starts another.
-    pub(crate) fn detach(&self, inbox: &mut Inbox<T>) {
+    pub fn detach(&self, inbox: &mut Inbox<T>) {
         inbox.thread = None;
         self.is_running.store(false, Release);
     }

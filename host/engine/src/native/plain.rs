@@ -10,7 +10,9 @@ use proglog::{
 };
 
 use crate::{
-    Engine, Records, Result, Subscription, forward, reopening::OpenLog, scan::until_error,
+    Engine, Records, Result, Subscription, forward,
+    reopening::{Followed, OpenLog, check_start},
+    scan::until_error,
     visit::visit_pieces,
 };
 
@@ -105,6 +107,27 @@ where
     }
 }
 
+impl<B: Backend> Followed for Log<B>
+where
+    Self: Send + Sync,
+    proglog::Subscription<B>: Send,
+{
+    type Subscription = proglog::Subscription<B>;
+
+    fn subscribe(&self, from: Offset) -> Self::Subscription {
+        Log::subscribe(self, from)
+    }
+
+    fn resubscribe(&self, from: Offset) -> Self::Subscription {
+        Log::resubscribe(self, from)
+    }
+
+    #[inline]
+    fn try_next(subscription: &mut Self::Subscription) -> Result<Next> {
+        Ok(subscription.try_next()?)
+    }
+}
+
 impl<B: Backend> Subscription for proglog::Subscription<B> {
     fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
         Ok(Self::next_timeout(self, timeout)?)
@@ -116,14 +139,6 @@ impl<B: Backend> Subscription for proglog::Subscription<B> {
 
     fn seek(&mut self, to: Offset) {
         Self::seek(self, to);
-    }
-}
-
-/// Fails if a scan would start outside the log.
-pub(super) fn check_start<B: Backend>(log: &Log<B>, from: Offset) -> Result<()> {
-    match (from != log.next_offset()).then(|| log.read(from)) {
-        Some(Err(error @ proglog::Error::OffsetOutOfRange { .. })) => Err(error.into()),
-        _ => Ok(()),
     }
 }
 

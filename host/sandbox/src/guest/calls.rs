@@ -1,35 +1,28 @@
 //! Calls the module's exports, checks their results, and passes bytes through the module's memory.
 
-use std::io;
-
-use proglog::Offset;
-use proglog_abi::{self as abi, Conflict, ErrorFields, Span, Status};
+use proglog::{Error, Offset};
+use proglog_abi::{self as abi, Span};
 use serde::de::DeserializeOwned;
 use wasmtime::{Instance, Store, Trap, TypedFunc, WasmParams, WasmResults};
 
 use super::{Fault, Guest, Result, returned, ticker};
-use crate::{
-    Error, ErrorKind,
-    wasi::{GUEST_PATH, State, bytes_of, range_of},
-};
+use crate::wasi::{State, bytes_of, range_of};
 
 /// The request buffer is at least `REQUEST_BYTES_MIN` long. A buffer above `REQUEST_BYTES_KEPT` is freed after use.
-const REQUEST_BYTES_MIN: u32 = 64 << 10;
+const REQUEST_BYTES_MIN: u32 = 4 << 10;
 const REQUEST_BYTES_KEPT: u32 = 16 << 20;
-/// Maximum size in bytes of a message from a guest.
-const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 impl Guest {
     /// Calls an export that may read or write the whole log up to `scans` times, with an extended time limit.
-    pub(super) fn scan<P: WasmParams, R: WasmResults>(
+    pub(super) fn long_call<P: WasmParams, R: WasmResults>(
         &mut self,
         scans: u64,
         export: impl FnOnce(&Exports) -> &TypedFunc<P, R>,
         params: P,
     ) -> Result<R> {
-        self.store.data_mut().scans_left = scans;
+        let before = std::mem::replace(&mut self.store.data_mut().scans_left, scans);
         let result = self.call(export, params);
-        self.store.data_mut().scans_left = 0;
+        self.store.data_mut().scans_left = before;
         result
     }
 
@@ -40,24 +33,27 @@ impl Guest {
         params: P,
     ) -> Result<R> {
         let _call = ticker().map_err(Fault::Broken)?.call();
-        let timeout = self.limits.call_timeout;
-        self.store.set_epoch_deadline(ticker::epochs(timeout));
+        self.store.set_epoch_deadline(self.call_epochs);
         let function = export(&self.exports);
         #[cfg(feature = "test-guests")]
         if std::ptr::addr_eq(function, &self.exports.append) {
-            self.call_counts.count_append();
+            self.sandbox.call_counts.count_append();
         } else if std::ptr::addr_eq(function, &self.exports.read) {
-            self.call_counts.count_read();
+            self.sandbox.call_counts.count_read();
         }
         let result = function.call(&mut self.store, params);
-        result.map_err(|error| {
-            let words = self.store.data().guest_stderr.text();
-            Fault::Broken(match (error.downcast_ref::<Trap>(), words) {
-                (Some(Trap::Interrupt), _) => format!("it took more than {timeout:?}"),
-                (Some(trap), Some(words)) => format!("{trap}: {words}"),
-                (Some(trap), None) => trap.to_string(),
-                (None, _) => error.root_cause().to_string(),
-            })
+        result.map_err(|error| self.broken_by(&error))
+    }
+
+    #[cold]
+    fn broken_by(&self, error: &anyhow::Error) -> Fault {
+        let timeout = self.sandbox.limits.call_timeout;
+        let words = self.store.data().guest_stderr.text();
+        Fault::Broken(match (error.downcast_ref::<Trap>(), words) {
+            (Some(Trap::Interrupt), _) => format!("it took more than {timeout:?}"),
+            (Some(trap), Some(words)) => format!("{trap}: {words}"),
+            (Some(trap), None) => trap.to_string(),
+            (None, _) => error.root_cause().to_string(),
         })
     }
 
@@ -79,83 +75,8 @@ impl Guest {
         }
     }
 
-    /// Returns a non-negative `result` unchanged. Converts a negative one, an error status, to the log's error.
-    pub(super) fn checked(&mut self, result: i64) -> Result<i64> {
-        if result >= 0 {
-            return Ok(result);
-        }
-        let status = Status::from_result(result)
-            .ok_or_else(|| returned(format!("{result}, which is not a status")))?;
-        let message = self.call(|exports| &exports.last_error, ())?;
-        let message = self
-            .packed_bytes(message)
-            .filter(|bytes| bytes.len() <= MESSAGE_BYTES_MAX)
-            .and_then(|bytes| str::from_utf8(bytes).ok())
-            .ok_or_else(|| Fault::Broken("it failed with a message that cannot be read".into()))?;
-        let mut message = self.with_real_path(message);
-        if status == Status::OutOfMemory {
-            let limit = self.limits.memory_bytes_max;
-            message += &format!("; the wasm module may use {limit} bytes");
-        }
-        let conflict = match status {
-            Status::Conflict | Status::SequenceConflict => Some(self.last_conflict(status)?),
-            _ => None,
-        };
-        let error = Error::new(status.into(), message).with_conflict(conflict);
-        let fields = self.has_error_fields.then(|| self.last_error_fields());
-        Err(Fault::Refused(
-            error.with_fields(fields.transpose()?.flatten()),
-        ))
-    }
-
-    fn last_error_fields(&mut self) -> Result<Option<ErrorFields>> {
-        let packed = self.call(|exports| &exports.last_error_fields, ())?;
-        if packed < 0 {
-            // The guest has no memory for them.
-            return Ok(None);
-        }
-        let json = self
-            .packed_bytes(packed)
-            .filter(|it| it.len() <= MESSAGE_BYTES_MAX);
-        let fields = json.and_then(|json| serde_json::from_slice(json).ok());
-        let mut fields = fields.ok_or_else(|| returned("an error's fields that cannot be read"))?;
-        if let Some(ErrorFields::Io { kind, message, .. }) = &mut fields
-            && kind == "OutOfMemory"
-        {
-            *message = self.memory_advice();
-        }
-        let texts = match &mut fields {
-            Some(ErrorFields::Io { file, message, .. }) => vec![file, message],
-            Some(ErrorFields::Poisoned { cause }) => vec![cause],
-            _ => Vec::new(),
-        };
-        for text in texts {
-            *text = self.with_real_path(text);
-        }
-        Ok(fields)
-    }
-
-    fn memory_advice(&self) -> String {
-        let limit = self.limits.memory_bytes_max;
-        format!(
-            "the sandbox has reached its limit of {limit} bytes; raise Limits::memory_bytes_max"
-        )
-    }
-
-    fn packed_bytes(&self, packed: i64) -> Option<&[u8]> {
+    pub(super) fn packed_bytes(&self, packed: i64) -> Option<&[u8]> {
         bytes_of(self.memory.data(&self.store), Span::unpack(packed)?)
-    }
-
-    /// Replaces [`GUEST_PATH`] in a message with the directory's path on the host.
-    pub(crate) fn with_real_path(&self, message: &str) -> String {
-        message.replace(GUEST_PATH, &self.directory.display().to_string())
-    }
-
-    pub(super) fn last_conflict(&mut self, status: Status) -> Result<Conflict> {
-        let packed = self.call(|exports| &exports.last_conflict, ())?;
-        self.packed_bytes(packed)
-            .and_then(|bytes| Conflict::decode(status, bytes))
-            .ok_or_else(|| returned("a conflict that is not 16 bytes long"))
     }
 
     pub(super) fn offset(&mut self, result: i64) -> Result<Offset> {
@@ -180,37 +101,31 @@ impl Guest {
         if let Ok(offset) = i64::try_from(offset.0) {
             return Ok(offset);
         }
-        let error = proglog::Error::OffsetOutOfRange {
+        let error = Error::OffsetOutOfRange {
             offset,
             lowest: self.lowest_offset()?,
             next: self.next_offset()?,
         };
-        Err(Fault::Refused(error.into()))
+        Err(error.into())
+    }
+
+    /// Copies bytes into the request buffer, and returns their address and length.
+    pub(super) fn put(&mut self, bytes: &[u8]) -> Result<(i32, i32)> {
+        let request = self.request(bytes.len() as u64)?;
+        self.span_mut(request)?.copy_from_slice(bytes);
+        Ok((request.ptr.cast_signed(), request.len.cast_signed()))
     }
 
     /// Returns a buffer of `bytes` bytes in the guest's memory.
     pub(super) fn request(&mut self, bytes: u64) -> Result<Span> {
-        let too_large = |why: String, fields| {
-            Fault::Refused(Error::new(ErrorKind::TooLarge, why).with_fields(Some(fields)))
-        };
         let Ok(len @ ..=abi::BUFFER_BYTES_MAX) = u32::try_from(bytes) else {
-            let (bytes_max, advice) = (
-                abi::BUFFER_BYTES_MAX.into(),
-                "; append fewer records at a time",
-            );
-            let why = format!(
-                "a request of {bytes} bytes exceeds the wasm engine's limit of {bytes_max}{advice}"
-            );
-            let (what, advice) = ("a batch".to_owned(), advice.to_owned());
-            return Err(too_large(
-                why,
-                ErrorFields::TooLarge {
-                    what,
-                    bytes,
-                    bytes_max,
-                    advice,
-                },
-            ));
+            let error = Error::TooLarge {
+                what: "a batch",
+                bytes,
+                bytes_max: abi::BUFFER_BYTES_MAX.into(),
+                advice: "; append fewer records at a time",
+            };
+            return Err(error.into());
         };
         if self.request.len < len {
             self.release_request()?;
@@ -219,14 +134,7 @@ impl Guest {
             let params = grown.cast_signed();
             let ptr = self.call(|exports| &exports.alloc, params)?.cast_unsigned();
             if ptr == 0 {
-                let limit = self.limits.memory_bytes_max;
-                let why = format!(
-                    "the wasm module cannot allocate {bytes} bytes: its memory limit is {limit} bytes"
-                );
-                let source = io::Error::new(io::ErrorKind::OutOfMemory, self.memory_advice());
-                let fields =
-                    ErrorFields::io("allocate memory for", format!("{bytes} bytes"), &source);
-                return Err(too_large(why, fields));
+                return Err(self.out_of_memory(format!("{bytes} bytes")).into());
             }
             let request = Span { ptr, len: grown };
             self.span_mut(request)?;
@@ -299,7 +207,9 @@ exports! {
     begin: (i32, i32, i64, i64, i64) => i32,
     step: (i32, i32) => i64,
     enforce_retention: (i32, i64, i64, i64) => i32,
-    roll: i32 => i32,
+    set_retention: (i64, i64) => i64,
+    retain: (i32, i32) => i32,
+    clock_ahead: i32 => i64,
     retained_from: (i32, i64, i64, i64) => i64,
     first_since: (i32, i64) => i64,
     sync: i32 => i32,
@@ -308,7 +218,7 @@ exports! {
     end_sync: (i32, i32) => i32,
     refresh: i32 => i32,
     replacements: i32 => i64,
-    close: i32 => i32,
+    close_idle_files: i32 => i32,
     lowest_offset: i32 => i64,
     next_offset: i32 => i64,
     durable_offset: i32 => i64,
@@ -316,7 +226,6 @@ exports! {
     recovery_report: i32 => i64,
     segments: i32 => i64,
     last_error: () => i64,
-    last_conflict: () => i64,
     last_error_fields: () => i64,
     append_awaited: (i32, i32, i32, i32, i64) => i64,
     append_drafts: (i32, i32, i32, i32, i64) => i64,

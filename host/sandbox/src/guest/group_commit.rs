@@ -8,15 +8,13 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
 };
 
-use proglog::embed::CommitBatching;
+use proglog::{Result, embed::CommitBatching};
 use proglog_engine::lock;
-
-use crate::{Error, ErrorKind, Result};
 
 /// A waiting thread spins during this many syncs before it sleeps: the running one, and its own.
 const SPINS_MAX: u32 = 2;
 
-/// The syncs of one guest. A guest that replaces it has others, so it acknowledges none of the earlier appends.
+/// The syncs of one guest.
 #[derive(Default)]
 pub(crate) struct GroupCommit {
     /// The numbers of the last sync that has begun, and of the last one that has succeeded.
@@ -59,17 +57,6 @@ impl GroupCommit {
 }
 
 impl Ticket {
-    /// Returns the error for a ticket whose guest has broken in another call.
-    pub(crate) fn guest_discarded() -> Error {
-        let message = "the wasm module was discarded while this call waited for a sync; its records may or may not be \
-                       in the log, so check before you repeat it";
-        Error::new(ErrorKind::Trapped, message)
-    }
-
-    pub(crate) fn is_of(&self, group: &Arc<GroupCommit>) -> bool {
-        Arc::ptr_eq(&self.group, group)
-    }
-
     pub(crate) fn is_done(&self) -> bool {
         self.group.completed.load(SeqCst) >= self.number
     }
@@ -81,7 +68,7 @@ impl Ticket {
 
     /// Waits until the ticket's sync has succeeded. If no other thread is syncing, becomes the leader and calls `sync`.
     ///
-    /// After a failure each waiting thread becomes the leader in turn, and finds the guest poisoned or replaced.
+    /// After a failure each waiting thread becomes the leader in turn, and finds the log poisoned.
     pub(crate) fn wait(&self, sync: impl FnOnce() -> Result<()>) -> Result<()> {
         let group = &*self.group;
         let is_done = || self.is_done();

@@ -6,9 +6,9 @@ use std::{
 };
 
 use proglog::{Offset, embed::HistorySource, format::Frame};
+use proglog_engine::ErrorKind;
 
 use super::{Fault, Guest, Result};
-use crate::ErrorKind;
 
 pub(super) fn next_guest_number() -> u32 {
     static GUESTS: AtomicU32 = AtomicU32::new(0);

@@ -56,17 +56,13 @@ impl Guest {
     }
 
     /// Writes all records to the active store, and returns that store. Returns `None` if they are durable.
-    pub(crate) fn begin_sync(&mut self, ticket: &Ticket) -> Result<Option<StoreSync>> {
-        self.check_ticket(ticket)?;
+    pub(crate) fn begin_sync(&mut self) -> Result<Option<StoreSync>> {
         self.commit.count_begun();
         if self.has_stopped {
             return Ok(None);
         }
         let result = self.call(|exports| &exports.begin_sync, self.handle)?;
-        let base = self.offset(result)?.0.checked_sub(1).map(Offset);
-        self.syncing_end = self.buffered_end;
-        let Some(base) = base else {
-            self.buffered_end = None;
+        let Some(base) = self.offset(result)?.0.checked_sub(1).map(Offset) else {
             return Ok(None);
         };
         match self.store.data_mut().files.store_sync(base) {
@@ -76,23 +72,10 @@ impl Guest {
     }
 
     /// Tells the guest the outcome of the store's sync.
-    pub(crate) fn end_sync(&mut self, ticket: &Ticket, errno: i32) -> Result<()> {
-        self.check_ticket(ticket)?;
-        if self.has_stopped {
-            return Ok(());
+    pub(crate) fn end_sync(&mut self, errno: i32) -> Result<()> {
+        match self.has_stopped {
+            true => Ok(()),
+            false => self.done(|exports| &exports.end_sync, (self.handle, errno)),
         }
-        self.done(|exports| &exports.end_sync, (self.handle, errno))?;
-        // Records that were buffered during the sync can still be lost.
-        if self.buffered_end == self.syncing_end {
-            self.buffered_end = None;
-        }
-        Ok(())
-    }
-
-    fn check_ticket(&self, ticket: &Ticket) -> Result<()> {
-        if ticket.is_of(&self.commit) {
-            return Ok(());
-        }
-        Err(Fault::Refused(Ticket::guest_discarded()))
     }
 }

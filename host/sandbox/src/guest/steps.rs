@@ -9,8 +9,7 @@ use proglog::{Offset, maintain::Compaction};
 use proglog_abi::Work;
 use serde::de::DeserializeOwned;
 
-use super::{Fault, Guest, Result, SCAN_BYTES_PER_SECOND_MIN, time_arg};
-use crate::{Error, ErrorKind};
+use super::{Fault, Guest, Result, SCAN_BYTES_PER_SECOND_MIN, maintain::time_arg};
 
 /// The guest's memory limit is divided by this value to get the memory available for compaction keys.
 const COMPACT_MEMORY_PART: u64 = 4;
@@ -34,7 +33,7 @@ impl Guest {
         // Pass at least 1, because the guest reads 0 as "use the default".
         let memory_bytes_max = compaction
             .memory_bytes_max
-            .min(self.limits.memory_bytes_max / COMPACT_MEMORY_PART)
+            .min(self.sandbox.limits.memory_bytes_max / COMPACT_MEMORY_PART)
             .max(1);
         // Round up, so that tombstones are kept for at least the given time.
         let kept_ms = compaction.tombstones_kept.as_nanos().div_ceil(1_000_000);
@@ -75,7 +74,7 @@ impl Guest {
             work,
             guest: Arc::clone(&self.identity),
             scans,
-            time_left: self.limits.call_timeout.saturating_add(more),
+            time_left: self.sandbox.limits.call_timeout.saturating_add(more),
         })
     }
 
@@ -83,12 +82,12 @@ impl Guest {
     pub(crate) fn step<T: DeserializeOwned>(&mut self, begun: &mut Begun) -> Result<Option<T>> {
         if !Arc::ptr_eq(&begun.guest, &self.identity) {
             let message = "the wasm module was discarded during another call, and this one is unfinished; repeat it";
-            return Err(Fault::Refused(Error::new(ErrorKind::Trapped, message)));
+            return Err(self.sandbox.trapped(message.to_owned()).into());
         }
         let (began, params) = (Instant::now(), (self.handle, begun.work as i32));
-        let result = self.scan(begun.scans, |exports| &exports.step, params)?;
+        let result = self.long_call(begun.scans, |exports| &exports.step, params)?;
         if self.bytes(result)?.is_empty() {
-            let timeout = self.limits.call_timeout;
+            let timeout = self.sandbox.limits.call_timeout;
             let left = begun.time_left.checked_sub(began.elapsed());
             begun.time_left =
                 left.ok_or_else(|| Fault::Broken(format!("it took more than {timeout:?}")))?;

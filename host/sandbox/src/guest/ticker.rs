@@ -27,12 +27,12 @@ thread_local! {
 
 /// Advances the engines' epochs while calls are running. After a few idle ticks, its thread sleeps until the next call.
 pub(crate) struct Ticker {
-    shared: Arc<Shared>,
+    shared: Arc<Calls>,
     thread: Thread,
 }
 
 #[derive(Default)]
-struct Shared {
+struct Calls {
     counters: [Counter; COUNTERS],
     asleep: AtomicBool,
 }
@@ -52,7 +52,7 @@ pub(crate) struct Call<'a> {
 
 impl Ticker {
     pub(crate) fn start(engines: Vec<Engine>) -> std::io::Result<Self> {
-        let shared = Arc::<Shared>::default();
+        let shared = Arc::<Calls>::default();
         let of_thread = Arc::clone(&shared);
         let spawned = thread::Builder::new()
             .name("proglog-ticker".to_owned())
@@ -89,7 +89,7 @@ pub(crate) fn epochs(timeout: Duration) -> u64 {
     u64::from(ticks) + 1
 }
 
-impl Shared {
+impl Calls {
     fn run(&self, engines: &[Engine]) {
         let mut seen = 0;
         let mut idle_ticks = 0;
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn a_running_call_is_seen_whichever_thread_began_it() {
-        let shared = Arc::<Shared>::default();
+        let shared = Arc::<Calls>::default();
         let thread = thread::current();
         let ticker = Ticker { shared, thread };
         for calls in 1..=2 * COUNTERS as u64 {

@@ -1,19 +1,13 @@
 //! The methods that append records and make them durable.
 
-use std::{ops::Range, path::Path};
+use std::ops::Range;
 
 use proglog::{
-    AppendOptions, Appending, Drafts, GapCause, NewRecord, Offset, ProducerLast, Result,
-    format::Frames,
+    AppendOptions, Appending, GapCause, NewRecord, Offset, ProducerLast, Result, format::Frames,
 };
-use proglog_engine::reopening::OpenLog;
 
 use super::Log;
-use crate::{
-    ErrorKind,
-    guest::{Fault, Guest},
-    guest_log::GuestLog,
-};
+use crate::runner::Runner;
 
 /// # Appending
 impl Log {
@@ -36,7 +30,10 @@ impl Log {
         record: impl Into<NewRecord<'a>>,
         options: impl Into<AppendOptions>,
     ) -> Result<Offset> {
-        Ok(self.append_records(&[record.into()], options.into())?.start)
+        Ok(self
+            .runner()?
+            .append(&[record.into()], options.into())?
+            .start)
     }
 
     /// Appends all of these records or none, like [`proglog::Log::append_batch`].
@@ -62,7 +59,7 @@ impl Log {
         options: impl Into<AppendOptions>,
     ) -> Result<Range<Offset>> {
         let records = Vec::from_iter(records.into_iter().map(Into::into));
-        self.append_records(&records, options.into())
+        self.runner()?.append(&records, options.into())
     }
 
     /// Appends a record without blocking, like [`proglog::Log::append_async`].
@@ -93,7 +90,7 @@ impl Log {
     /// Returns the memory of the awaited appends that have not ended, like [`proglog::Log::queued_bytes`].
     #[must_use]
     pub fn queued_bytes(&self) -> u64 {
-        self.shared().awaited.bytes()
+        self.handle.runner.awaited.bytes()
     }
 
     /// Waits until every record is on stable storage, like [`proglog::Log::sync`].
@@ -102,8 +99,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::sync`].
     pub fn sync(&self) -> Result<()> {
-        self.shared()
-            .change(|log| log.runner.check_open().and_then(|()| log.sync()))
+        self.change(Runner::sync)
     }
 
     /// Returns a producer's last record, like [`proglog::Log::producer_last`].
@@ -112,8 +108,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::producer_last`].
     pub fn producer_last(&self, id: impl AsRef<[u8]>) -> Result<Option<ProducerLast>> {
-        self.shared()
-            .change(|log| log.runner.producer_last(id.as_ref()))
+        self.change(|runner| runner.producer_last(id.as_ref()))
     }
 
     /// Prepares disk space for more records, like [`proglog::Log::reserve`]. Other calls wait meanwhile.
@@ -122,8 +117,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::reserve`].
     pub fn reserve(&self, bytes: u64) -> Result<()> {
-        self.shared()
-            .change(|log| log.runner.change(|guest| guest.reserve(bytes)))
+        self.change(|runner| runner.change(|guest| guest.reserve(bytes)))
     }
 
     /// Appends another log's frames as they are, like [`proglog::Log::append_frames`].
@@ -132,7 +126,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::append_frames`].
     pub fn append_frames(&self, frames: Frames) -> Result<()> {
-        self.shared().change(|log| log.append_frames(&frames))
+        self.change(|runner| runner.change(|guest| guest.append_frames(&frames)))
     }
 
     /// Skips offsets, like [`proglog::Log::skip_to`].
@@ -150,7 +144,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::skip_to_because`].
     pub fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()> {
-        self.shared().change(|log| log.skip_to_because(next, cause))
+        self.change(|runner| runner.skip_to(next, cause))
     }
 
     /// Appends encoded records, like [`proglog::Log::append_drafts`].
@@ -163,8 +157,9 @@ impl Log {
         drafts: &mut [u8],
         options: impl Into<AppendOptions>,
     ) -> Result<Range<Offset>> {
-        let append = |guest: &mut Guest, how| guest.append_drafts(drafts, how);
-        self.append_encoded(options.into(), append)
+        (self.runner()?).append_encoded(options.into(), |guest, how| {
+            guest.append_drafts(drafts, how)
+        })
     }
 
     /// Appends encoded records unchanged, if it can, like [`proglog::Log::append_verbatim`].
@@ -177,34 +172,11 @@ impl Log {
         drafts: &[u8],
         options: impl Into<AppendOptions>,
     ) -> Result<Option<Range<Offset>>> {
+        let runner = self.runner()?;
         // The guest is not asked if the expected offset is wrong.
-        self.shared().inspect(|log| log.runner.check_open())?;
-        let append = |guest: &mut Guest, how| guest.append_unchanged(drafts, how);
-        self.append_encoded(options.into(), append)
-    }
-
-    pub(super) fn append_records(
-        &self,
-        records: &[NewRecord<'_>],
-        how: AppendOptions,
-    ) -> Result<Range<Offset>> {
-        self.shared().append(|log| {
-            log.append(records, how).map_err(|e| match e.kind() {
-                ErrorKind::TooLarge => too_large(records, log, &e).unwrap_or(e),
-                _ => e,
-            })
-        })
-    }
-
-    fn append_encoded<T>(
-        &self,
-        how: AppendOptions,
-        append: impl FnOnce(&mut Guest, AppendOptions) -> Result<T, Fault>,
-    ) -> Result<T> {
-        self.shared().append(|log| {
-            let appended = log.extend(|guest| guest.with_ticket(how, append))?;
-            log.sync_later(how.durability);
-            Ok(appended)
+        runner.check_open()?;
+        runner.append_encoded(options.into(), |guest, how| {
+            guest.append_unchanged(drafts, how)
         })
     }
 
@@ -214,34 +186,8 @@ impl Log {
         how: AppendOptions,
         output: fn(Range<Offset>) -> T,
     ) -> Appending<T> {
-        let appending = self.shared().awaited.enqueue(records, how, output);
-        self.handle.appender.arm();
+        let appending = self.handle.runner.awaited.enqueue(records, how, output);
+        self.handle.runner.schedule_awaited();
         appending
     }
-}
-
-/// Returns the log's own error for records above its limits, which may be too large to even reach the module.
-#[cold]
-fn too_large(
-    records: &[NewRecord<'_>],
-    log: &GuestLog,
-    refusal: &crate::Error,
-) -> Option<crate::Error> {
-    // The module's own count is exact, because it includes the fields that an append adds.
-    let refusal = refusal.clone().into_log_error(Path::new(""));
-    if matches!(
-        refusal,
-        proglog::Error::TooLarge {
-            what: "a record",
-            ..
-        }
-    ) {
-        return None;
-    }
-    let next = log.call(Guest::end).ok()?;
-    Some(
-        Drafts::new(records, next, &log.runner.options)
-            .err()?
-            .into(),
-    )
 }

@@ -7,13 +7,12 @@ use proglog::{
     storage::Limitation,
 };
 use proglog_engine::{
-    forward,
+    Engine, Records, Result, forward,
     native::{fallible, infallible},
     scan::until_error,
 };
 
 use super::{Log, Subscription};
-use crate::{Engine, Records, Result};
 
 impl Engine for Log {
     forward!(reads to fallible);
@@ -31,7 +30,7 @@ impl Engine for Log {
         records: &[NewRecord<'_>],
         options: AppendOptions,
     ) -> Result<Range<Offset>> {
-        Ok(self.append_records(records, options)?)
+        Ok(self.runner()?.append(records, options)?)
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {
@@ -43,7 +42,7 @@ impl Engine for Log {
         }
     }
 
-    fn subscribe(&self, from: Offset) -> Box<dyn crate::Subscription + Send + '_> {
+    fn subscribe(&self, from: Offset) -> Box<dyn proglog_engine::Subscription + Send + '_> {
         Box::new(Log::subscribe(self, from))
     }
 
@@ -64,7 +63,7 @@ impl Engine for Log {
     }
 }
 
-impl crate::Subscription for Subscription {
+impl proglog_engine::Subscription for Subscription {
     fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
         Ok(Self::next_timeout(self, timeout)?)
     }

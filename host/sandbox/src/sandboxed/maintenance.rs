@@ -10,6 +10,7 @@ use proglog::{
 };
 
 use super::Log;
+use crate::{guest::Guest, runner::Runner};
 
 /// # Removing, verifying and copying
 impl Log {
@@ -19,8 +20,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::truncate_before`].
     pub fn truncate_before(&self, offset: Offset) -> Result<()> {
-        self.shared()
-            .change(|log| log.runner.truncate_before(offset))
+        self.change(|runner| runner.truncate_before(offset))
     }
 
     /// Removes every record above `offset`, like [`proglog::Log::truncate_after`].
@@ -29,8 +29,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::truncate_after`].
     pub fn truncate_after(&self, offset: Offset) -> Result<()> {
-        self.shared()
-            .change(|log| log.runner.truncate_after(offset))
+        self.change(|runner| runner.truncate_after(offset))
     }
 
     /// Removes every record, like [`proglog::Log::reset`].
@@ -39,7 +38,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::reset`].
     pub fn reset(&self) -> Result<()> {
-        self.shared().change(|log| log.runner.reset())
+        self.change(Runner::reset)
     }
 
     /// Removes records that later ones have replaced, like [`proglog::Log::compact`].
@@ -48,7 +47,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::compact`].
     pub fn compact(&self, compaction: &Compaction) -> Result<Compacted> {
-        self.shared().change(|log| log.runner.compact(compaction))
+        self.change(|runner| runner.compact(compaction))
     }
 
     /// Permanently erases one record, like [`proglog::Log::redact`].
@@ -57,7 +56,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::redact`].
     pub fn redact(&self, offset: Offset) -> Result<bool> {
-        self.shared().change(|log| log.runner.redact(offset))
+        self.change(|runner| runner.redact(offset))
     }
 
     /// Permanently erases the records in `gaps`, like [`proglog::Log::apply_gaps`]. Other calls wait meanwhile.
@@ -66,7 +65,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::apply_gaps`].
     pub fn apply_gaps(&self, gaps: &[Gap]) -> Result<u64> {
-        self.shared().change(|log| log.runner.apply_gaps(gaps))
+        self.change(|runner| runner.apply_gaps(gaps))
     }
 
     /// Applies the log's retention now, like [`proglog::Log::enforce_retention`].
@@ -75,7 +74,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::enforce_retention`].
     pub fn enforce_retention(&self) -> Result<()> {
-        self.shared().change(|log| log.runner.enforce_retention())
+        self.change(Runner::enforce_retention)
     }
 
     /// Applies another retention, like [`proglog::Log::enforce_retention_with`].
@@ -84,8 +83,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::enforce_retention_with`].
     pub fn enforce_retention_with(&self, retention: &Retention, now_ms: Option<u64>) -> Result<()> {
-        self.shared()
-            .change(|log| log.runner.enforce_retention_with(retention, now_ms))
+        self.change(|runner| runner.enforce_retention_with(retention, now_ms))
     }
 
     /// Returns where the log would begin after a retention, like [`proglog::Log::retained_from`].
@@ -94,14 +92,13 @@ impl Log {
     ///
     /// Those of [`proglog::Log::retained_from`].
     pub fn retained_from(&self, retention: &Retention, now_ms: Option<u64>) -> Result<Offset> {
-        self.shared()
-            .inspect(|log| log.runner.retained_from(retention, now_ms))
+        self.runner()?.retained_from(retention, now_ms)
     }
 
     /// Returns how far a distrusted clock is ahead, like [`proglog::Log::clock_ahead`].
     #[must_use]
     pub fn clock_ahead(&self) -> Option<Duration> {
-        self.ask(|guest| Ok(guest.clock_ahead()))?
+        self.ask(Guest::clock_ahead)?
     }
 
     /// Checks every byte of every segment, like [`proglog::Log::verify`].
@@ -110,7 +107,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::verify`].
     pub fn verify(&self) -> Result<Report> {
-        self.shared().inspect(|log| log.runner.verify())
+        self.runner()?.verify()
     }
 
     /// Checks the log and passes each segment's result to `seen`, like [`proglog::Log::verify_with`].
@@ -140,7 +137,8 @@ impl Log {
         if !self.is_read_only() {
             self.sync()?;
         }
-        proglog::embed::wait_for_journal(self.shared().directory(), &proglog::Options::new())?;
-        Unfinished::snapshot(self.shared().directory(), directory.as_ref())
+        let own = &self.handle.runner.sandbox.directory;
+        proglog::embed::wait_for_journal(own, &proglog::Options::new())?;
+        Unfinished::snapshot(own, directory.as_ref())
     }
 }

@@ -1,14 +1,18 @@
 //! The methods that open, close and repair a log.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc};
 
-use proglog::{Options, Result, embed::Postponed, maintain::Repair, storage::FsBackend};
+use proglog::{
+    Options, Result,
+    maintain::Repair,
+    storage::{Backend, FsBackend},
+};
+use proglog_engine::{ErrorKind, Mode};
 
-use super::{Handle, Limits, Log, shared::Shared};
+use super::{Handle, Limits, Log};
 use crate::{
-    Error, ErrorKind, Mode, WasmLog,
-    guest::{Contract, Fault, Guest, GuestOpener},
-    timer::Timer,
+    guest::{Fault, Guest, Sandbox},
+    runner::Runner,
     wasi::{GuestDir, MemoryShare},
 };
 
@@ -86,20 +90,28 @@ impl Log {
                 limits.memory_bytes_max
             )));
         }
-        let open = || {
-            let opener = GuestOpener::of_log(directory, &options, limits, Contract::Library)?;
-            if mode == Mode::Write {
-                FsBackend::make_directory(directory)?;
-            }
-            Shared::new(WasmLog::open_with(opener, mode, options)?)
-        };
-        let shared = Arc::new(open().map_err(|e| e.into_log_error(directory))?);
-        let of_thread = Arc::clone(&shared);
-        let append = move || of_thread.finish_awaited();
-        let handle = Handle {
-            appender: Timer::new("proglog-append", Duration::ZERO, append),
-            shared,
-        };
+        let sandbox = Sandbox::new(directory, &options, limits)?;
+        if mode == Mode::Write {
+            FsBackend::make_directory(directory)?;
+        }
+        Self::open_existing(sandbox, mode, options)
+    }
+
+    pub(crate) fn open_existing(sandbox: Sandbox, mode: Mode, options: Options) -> Result<Self> {
+        let runner = Runner::open(sandbox, mode, options)?;
+        let handle = runner.call(|guest| {
+            Ok(Handle {
+                recovery_report: guest.recovery_report()?,
+                lowest: guest.lowest_offset()?.0.into(),
+                next: guest.end()?.0.into(),
+                durable: match guest.durable_offset() {
+                    // The offset is too high for the module to report.
+                    Err(e) if e.is(ErrorKind::InvalidArgument) => 0.into(),
+                    durable => durable?.0.into(),
+                },
+                runner: Arc::clone(&runner),
+            })
+        })?;
         Ok(Self {
             handle: Arc::new(handle),
         })
@@ -111,7 +123,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::close`].
     pub fn close(self) -> Result<()> {
-        self.shared().close()
+        self.handle.runner.close()
     }
 
     /// Closes the log and removes its files, like [`proglog::Log::remove`].
@@ -120,9 +132,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::remove`].
     pub fn remove(self) -> Result<()> {
-        let (shared, _wakes) = (self.shared(), Postponed::begin());
-        shared.finish_queued()?;
-        shared.inspect(|log| log.runner.remove())
+        self.runner()?.remove()
     }
 
     /// Repairs the log in a directory, like [`proglog::Log::repair`]. The repair runs in a sandbox with the limits of
@@ -132,8 +142,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::repair`].
     pub fn repair(directory: impl AsRef<Path>, options: Options) -> Result<Repair> {
-        let directory = directory.as_ref();
-        repair(directory, Mode::Write, &options).map_err(|e| e.into_log_error(directory))
+        repair(directory.as_ref(), Mode::Write, &options)
     }
 
     /// Returns what [`Log::repair`] would change, like [`proglog::Log::plan_repair`].
@@ -142,27 +151,27 @@ impl Log {
     ///
     /// Those of [`proglog::Log::plan_repair`].
     pub fn plan_repair(directory: impl AsRef<Path>, options: Options) -> Result<Repair> {
-        let directory = directory.as_ref();
-        repair(directory, Mode::Read, &options).map_err(|e| e.into_log_error(directory))
+        repair(directory.as_ref(), Mode::Read, &options)
     }
 }
 
 /// Repairs a log, or only plans that in [`Mode::Read`]. Holds the directory's lock either way.
-fn repair(directory: &Path, mode: Mode, options: &Options) -> crate::Result<Repair> {
+fn repair(directory: &Path, mode: Mode, options: &Options) -> Result<Repair> {
     let limits = Limits::of(options);
-    let opener = GuestOpener::of_log(directory, options, limits, Contract::Library)?;
+    let sandbox = Sandbox::new(directory, options, limits)?;
     // Report a missing directory as such, and not as a failure to lock it.
     FsBackend::open_read_only(directory)?;
-    let files = GuestDir::open(&opener.directory, Mode::Write, Arc::default())?;
+    let files = GuestDir::open(&sandbox.directory, Mode::Write, Arc::default())?;
     let memory = MemoryShare::new(&Arc::default(), limits.memory_bytes_max, None);
-    let guest = Guest::instantiate(&opener, &files, options, memory);
-    let repaired = guest.map_err(Fault::into_start_error)?.repair(mode);
-    proglog::storage::Backend::release(files.host());
+    let guest = Guest::instantiate(&sandbox, &files, options, memory);
+    let repaired = guest
+        .map_err(|fault| sandbox.start_error(fault))?
+        .repair(mode);
+    files.host().release();
     repaired.map_err(|fault| match fault {
-        Fault::Refused(error) => error,
-        Fault::Broken(reason) => {
-            let message = format!("the wasm module was discarded: {reason}. Each segment is either repaired or unchanged");
-            Error::new(ErrorKind::Trapped, message)
-        }
+        Fault::Refused(error) => *error,
+        Fault::Broken(reason) => sandbox.trapped(format!(
+            "the wasm module was discarded: {reason}. Each segment is either repaired or unchanged"
+        )),
     })
 }

@@ -4,17 +4,14 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use proglog::{
     Durability, Offset, Record, Result,
-    embed::Postponed,
     format::Frames,
     report::{Location, Report, SegmentSummary},
-    storage::Limitation,
+    storage::{Backend, Limitation},
 };
+use proglog_engine::Mode;
 
 use super::Log;
-use crate::{
-    Engine,
-    guest::{Fault, Guest},
-};
+use crate::guest::{Fault, Guest};
 
 /// # Reading and inspecting
 impl Log {
@@ -24,7 +21,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::read`].
     pub fn read(&self, offset: Offset) -> Result<Record> {
-        self.shared().inspect(|log| log.runner.read(offset))
+        self.runner()?.read(offset)
     }
 
     /// Reads consecutive records, like [`proglog::Log::read_batch`]. Returns at most 64 MiB, or one larger record.
@@ -33,8 +30,8 @@ impl Log {
     ///
     /// Those of [`proglog::Log::read_batch`].
     pub fn read_batch(&self, from: Offset, bytes_max: usize) -> Result<Frames> {
-        self.shared()
-            .inspect(|log| log.call(|guest| guest.read_batch(from, bytes_max)))
+        self.runner()?
+            .call(|guest| guest.read_batch(from, bytes_max))
     }
 
     /// Reads consecutive records into `buffer`, like [`proglog::Log::read_batch_into`].
@@ -65,9 +62,7 @@ impl Log {
         bytes_max: usize,
         buffer: &mut Vec<u8>,
     ) -> Result<usize> {
-        self.shared().inspect(|log| {
-            log.call(|guest| Ok(copy_into(guest.read_store(from, bytes_max)?, buffer)))
-        })
+        (self.runner()?).call(|guest| Ok(copy_into(guest.read_unchecked(from, bytes_max)?, buffer)))
     }
 
     /// Finds the first record since a time, like [`proglog::Log::first_since`].
@@ -76,8 +71,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::first_since`].
     pub fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
-        self.shared()
-            .inspect(|log| log.call(|guest| guest.first_since(timestamp_ms)))
+        self.runner()?.call(|guest| guest.first_since(timestamp_ms))
     }
 
     /// Returns where a record is stored, like [`proglog::Log::locate`].
@@ -86,8 +80,7 @@ impl Log {
     ///
     /// Those of [`proglog::Log::locate`].
     pub fn locate(&self, offset: Offset) -> Result<Location> {
-        self.shared()
-            .inspect(|log| log.call(|guest| guest.locate(offset)))
+        self.runner()?.call(|guest| guest.locate(offset))
     }
 
     /// Lets a read-only log see the writer's changes, like [`proglog::Log::refresh`].
@@ -96,29 +89,30 @@ impl Log {
     ///
     /// Those of [`proglog::Log::refresh`].
     pub fn refresh(&self) -> Result<()> {
-        let (shared, _wakes) = (self.shared(), Postponed::begin());
-        match self.is_read_only() {
-            true => shared.wasm.refresh().map_err(|e| shared.error(e)),
-            false => shared.wasm.inner.check_owner(),
-        }
+        self.runner()?.refresh()
     }
 
     /// Returns the first offset, like [`proglog::Log::lowest_offset`].
     #[must_use]
     pub fn lowest_offset(&self) -> Offset {
-        self.offset(&self.shared().lowest, Guest::lowest_offset)
+        remember(&self.handle.lowest, self.ask(Guest::lowest_offset))
     }
 
     /// Returns the offset after the last record, like [`proglog::Log::next_offset`].
     #[must_use]
     pub fn next_offset(&self) -> Offset {
-        self.offset(&self.shared().next, Guest::end)
+        remember(&self.handle.next, self.ask(Guest::end))
     }
 
     /// Returns the offset below which records are on stable storage, like [`proglog::Log::durable_offset`].
     #[must_use]
     pub fn durable_offset(&self) -> Offset {
-        self.offset(&self.shared().durable, Guest::durable_offset)
+        // After a trap, a guest would count all records that are in the files.
+        let asked = self.ask(Guest::durable_offset);
+        remember(
+            &self.handle.durable,
+            asked.filter(|_| !self.handle.runner.has_trapped()),
+        )
     }
 
     /// Describes each segment, like [`proglog::Log::segments`]. Returns none if the module has no memory for the list, or cannot be started
@@ -131,25 +125,25 @@ impl Log {
     /// Returns what recovery found when the log was opened, like [`proglog::Log::recovery_report`].
     #[must_use]
     pub fn recovery_report(&self) -> Report {
-        self.shared().recovery_report.clone()
+        self.handle.recovery_report.clone()
     }
 
     /// Returns which guarantees the log's storage cannot give, like [`proglog::Log::limitations`].
     #[must_use]
     pub fn limitations(&self) -> Vec<Limitation> {
-        self.shared().wasm.limitations()
+        (self.runner()).map_or(Vec::new(), |runner| runner.directory().host().limitations())
     }
 
     /// Returns whether the log was opened for reading only, like [`proglog::Log::is_read_only`].
     #[must_use]
     pub fn is_read_only(&self) -> bool {
-        self.shared().writer.is_none()
+        self.handle.runner.mode == Mode::Read
     }
 
     /// Returns the default durability of appends, like [`proglog::Log::durability`].
     #[must_use]
     pub fn durability(&self) -> Durability {
-        self.shared().wasm.durability()
+        self.handle.runner.options.durability
     }
 
     /// Checks whether a write, a sync or the module has failed, like [`proglog::Log::check_poisoned`].
@@ -158,24 +152,20 @@ impl Log {
     ///
     /// Those of [`proglog::Log::check_poisoned`].
     pub fn check_poisoned(&self) -> Result<()> {
-        self.shared()
-            .inspect(|log| log.runner.check_poisoned().map_err(|e| e.as_poison()))
+        self.runner()?.check_poisoned()
     }
 
     /// Asks the guest for a method that cannot fail. If the guest traps, asks its replacement.
     pub(super) fn ask<T>(&self, question: fn(&mut Guest) -> Result<T, Fault>) -> Option<T> {
-        let ask = || self.shared().inspect(|log| log.call(question)).ok();
+        let ask = || self.runner().ok()?.call(question).ok();
         ask().or_else(ask)
     }
+}
 
-    fn offset(
-        &self,
-        known: &AtomicU64,
-        question: fn(&mut Guest) -> Result<Offset, Fault>,
-    ) -> Offset {
-        let offset = self.ask(question).inspect(|it| known.store(it.0, Relaxed));
-        offset.unwrap_or_else(|| Offset(known.load(Relaxed)))
-    }
+/// Returns the offset that a guest has told, or else the last one.
+fn remember(known: &AtomicU64, asked: Option<Offset>) -> Offset {
+    let offset = asked.inspect(|it| known.store(it.0, Relaxed));
+    offset.unwrap_or_else(|| Offset(known.load(Relaxed)))
 }
 
 fn copy_into(bytes: &[u8], buffer: &mut Vec<u8>) -> usize {

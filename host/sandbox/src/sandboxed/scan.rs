@@ -5,17 +5,10 @@ use std::{
     ops::{Bound, RangeBounds},
 };
 
-use bytes::Bytes;
 use proglog::{Damaged, Error, Offset, Record, Result};
 
 use super::Log;
-use crate::{
-    ErrorKind,
-    cursor::{Cursor, Lent},
-    guest::{Fault, Guest},
-    scan::{WasmScan, read_on},
-    subscription::after_damage,
-};
+use crate::runner::{cursor::Lent, scan::ScanReader};
 
 /// # Scanning
 impl Log {
@@ -34,9 +27,10 @@ impl Log {
         let next = from.unwrap_or_else(|| self.lowest_offset());
         Scan {
             log: self,
-            inner: WasmScan::of(Cursor::new(&*self.shared().wasm, next).starting_small()),
+            inner: ScanReader::new(&self.handle.runner, next),
             has_start: from.is_some(),
             end,
+            is_end_frozen: false,
         }
     }
 
@@ -53,11 +47,12 @@ impl Log {
 /// An iterator over the records of a [`Log`], forwards and backwards, like [`proglog::Scan`].
 pub struct Scan<'a> {
     log: &'a Log,
-    inner: WasmScan<'a>,
+    inner: ScanReader<'a>,
     /// Whether the caller has chosen the first offset, and so must learn of records that were removed after it.
     has_start: bool,
     /// The exclusive end of the scan. An error that ends the scan sets it to 0.
     end: Offset,
+    is_end_frozen: bool,
 }
 
 impl fmt::Debug for Scan<'_> {
@@ -83,11 +78,12 @@ impl DoubleEndedIterator for Scan<'_> {
     /// excluded.
     fn next_back(&mut self) -> Option<Self::Item> {
         let from = self.inner.cursor.offset();
-        self.end = self.end.min(self.log.next_offset());
+        if !std::mem::replace(&mut self.is_end_frozen, true) {
+            self.end = self.end.min(self.log.next_offset());
+        }
         while from < self.end {
             let last = Offset(self.end.0 - 1);
             let read = self.inner.read_alone(last, self.end);
-            let read = read.map_err(|e| self.log.shared().error(e));
             self.end = match &read {
                 Ok(_) => last,
                 Err(Error::Gap { first, .. }) => *first,
@@ -146,9 +142,7 @@ impl Scan<'_> {
         }
         let filled = match self.inner.cursor.has_frames() {
             true => Ok(()),
-            false => self.inner.fill(self.end, |guest, next, bytes| {
-                read_past_damage(guest, next, bytes, self.has_start)
-            }),
+            false => self.inner.fill(self.end, self.has_start),
         };
         let error = match filled {
             Ok(()) => match self.inner.cursor.lend()? {
@@ -158,7 +152,6 @@ impl Scan<'_> {
             },
             Err(e) => e,
         };
-        let error = self.log.shared().error(error);
         match error {
             Error::Corrupt { offset, .. } if offset >= self.end => return None,
             Error::Corrupt { .. } => {}
@@ -166,18 +159,4 @@ impl Scan<'_> {
         }
         Some(Err(error))
     }
-}
-
-/// Like [`read_on`], but also advances `next` past the damage that it reports.
-fn read_past_damage(
-    guest: &mut Guest,
-    next: &mut Offset,
-    bytes: usize,
-    has_start: bool,
-) -> Result<Bytes, Fault> {
-    let read = read_on(guest, next, bytes, has_start);
-    if read.as_ref().is_err_and(|e| e.is(ErrorKind::Corrupt)) {
-        *next = after_damage(guest, *next)?;
-    }
-    read
 }

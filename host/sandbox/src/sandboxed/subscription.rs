@@ -1,25 +1,30 @@
 //! Subscriptions, which read the records of a log and then wait for new ones.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, time::Duration};
 
 use proglog::{Next, Offset, Record, Result};
 
 use super::Log;
-use crate::{Subscription as _, WasmLog, subscription::WasmSubscription};
+use crate::runner::subscription::Follower;
 
 /// # Subscribing
 impl Log {
     /// Subscribes to the records from `from` on, including later ones, like [`proglog::Log::subscribe`].
     #[must_use]
     pub fn subscribe(&self, from: Offset) -> Subscription {
-        Subscription(WasmSubscription::new(Arc::clone(&self.shared().wasm), from))
+        Subscription(Follower::new(&self.handle.runner, from))
+    }
+
+    /// Continues a subscription of the log that this one replaces.
+    pub(crate) fn resubscribe(&self, from: Offset) -> Subscription {
+        Subscription(Follower::continuing(&self.handle.runner, from))
     }
 }
 
 /// The records of a [`Log`] from an offset on, including those that are appended later, like a
 /// [`proglog::Subscription`]. It does not keep the log from being closed, but keeps the sandbox's memory until it is
 /// dropped.
-pub struct Subscription(WasmSubscription<Arc<WasmLog>>);
+pub struct Subscription(Follower);
 
 impl Subscription {
     /// Returns the next record if it has been appended, like [`proglog::Subscription::try_next`].
@@ -27,8 +32,9 @@ impl Subscription {
     /// # Errors
     ///
     /// Those of [`proglog::Subscription::try_next`].
+    #[inline]
     pub fn try_next(&mut self) -> Result<Next> {
-        self.0.try_next().map_err(|e| self.error(e))
+        self.0.try_next()
     }
 
     /// Waits for the next record, like [`proglog::Subscription::next_timeout`].
@@ -37,7 +43,7 @@ impl Subscription {
     ///
     /// Those of [`proglog::Subscription::try_next`].
     pub fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
-        self.0.next_timeout(timeout).map_err(|e| self.error(e))
+        self.0.next_timeout(timeout)
     }
 
     /// Returns the offset of the next record.
@@ -49,11 +55,6 @@ impl Subscription {
     /// Continues at another offset, like [`proglog::Subscription::seek`].
     pub fn seek(&mut self, to: Offset) {
         self.0.seek(to);
-    }
-
-    #[cold]
-    fn error(&self, error: crate::Error) -> proglog::Error {
-        error.into_log_error(&self.0.log.inner.opener().directory)
     }
 }
 
@@ -97,7 +98,7 @@ mod stream {
     use futures_core::Stream;
     use proglog::{
         Next, Record, Result,
-        embed::{Postponed, TimedWake, Waiting},
+        embed::{TimedWake, Waiting},
     };
 
     use super::{Subscription, item_of};
@@ -153,15 +154,12 @@ mod stream {
         ) -> Poll<Option<Self::Item>> {
             (self.registration, self.timer) = (None, None);
             let mut found = match self.subscription.0.due() {
-                Some(_) => {
-                    let _wakes = Postponed::begin();
-                    self.subscription.next_timeout(Duration::ZERO)
-                }
+                Some(_) => self.subscription.next_timeout(Duration::ZERO),
                 None => self.subscription.try_next(),
             };
             if matches!(found, Ok(Next::NotYet)) {
-                let changes = &self.subscription.0.log.inner.opener().changes;
-                let registration = Waiting::begin(&changes.streams, context.waker().clone());
+                let subscribers = &self.subscription.0.log.subscribers;
+                let registration = Waiting::begin(subscribers, context.waker().clone());
                 // Check again, because a record may have come before the registration.
                 found = self.subscription.try_next();
                 if matches!(found, Ok(Next::NotYet)) {

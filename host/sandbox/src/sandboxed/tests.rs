@@ -9,8 +9,7 @@ use super::*;
 
 /// Destroys the guest's state, so that its next call traps.
 fn break_guest(log: &Log) {
-    let log = log.shared().wasm.inner.log().unwrap();
-    let mut guest = lock(&log.runner.guest);
+    let mut guest = lock(&log.handle.runner.guest);
     guest.as_mut().unwrap().overwrite_memory(0xa5);
 }
 
@@ -71,8 +70,13 @@ fn a_trap_ends_a_waiting_subscription() -> Result<()> {
     let log = Log::open(&directory, Options::new())?;
     let mut subscription = log.subscribe(Offset(0));
     let waiting = thread::spawn(move || subscription.next_timeout(Duration::from_secs(120)));
-    let changes = &log.shared().wasm.inner.opener().changes;
-    while changes.waits.load(std::sync::atomic::Ordering::SeqCst) == 0 {
+    while log
+        .handle
+        .runner
+        .waits
+        .load(std::sync::atomic::Ordering::SeqCst)
+        == 0
+    {
         thread::yield_now();
     }
     break_guest(&log);
@@ -164,13 +168,7 @@ fn the_guest_of_a_closed_log_cannot_write() -> Result<()> {
     let log = Log::open(&directory, Options::new())?;
     log.append("a")?;
     // Revoke the directory without telling the guest, which then acts like one that ignores its close.
-    log.shared()
-        .writer
-        .as_ref()
-        .unwrap()
-        .runner
-        .directory
-        .revoke();
+    log.handle.runner.directory().revoke();
     let store = || std::fs::read(directory.path().join("0.store")).unwrap();
     let before = store();
     assert!(matches!(log.append("b"), Err(Error::Io { .. })));

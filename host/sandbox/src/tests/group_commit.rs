@@ -305,7 +305,6 @@ fn a_trap_fails_all_waiting_appends() {
         assert_eq!(join(append).unwrap_err().kind(), ErrorKind::Trapped);
     }
     assert_eq!(held.log.read(offsets[0]).unwrap().value(), b"x");
-    assert_eq!(held.log.generation(), 1);
     assert!(held.log.verify().unwrap().is_sound());
 }
 
@@ -338,13 +337,12 @@ fn a_sync_does_not_cover_records_that_reuse_its_offsets() {
         append(&log, "durable", Synced).unwrap();
         put(&log, &["old", "old"]);
         // Take the leader's steps here, to delay the last one.
-        let ticket = log.call(|guest| Ok(guest.sync_ticket())).unwrap();
-        let store = log.call(|guest| guest.begin_sync(&ticket)).unwrap();
+        let store = log.call(Guest::begin_sync).unwrap();
         assert_eq!(store.unwrap().run(), 0);
         truncate(&log).unwrap();
         let first = log.append_batch(&[NewRecord::new("new"); 3]).unwrap().start;
         disk.hold_next_sync().fail();
-        log.call(|guest| guest.end_sync(&ticket, 0)).unwrap_err();
+        log.call(|guest| guest.end_sync(0)).unwrap_err();
         assert_eq!(log.durable_offset(), Ok(first));
     }
 }

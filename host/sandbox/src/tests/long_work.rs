@@ -123,11 +123,11 @@ fn other_calls_run_between_the_segments_of_a_removal() {
 
 /// Redacts a record, and runs `meanwhile` while the redaction waits for its turn.
 fn redact_after(log: &WasmLog, offset: Offset, meanwhile: impl FnOnce()) -> Result<bool> {
-    let open = log.inner.log().unwrap();
+    let runner = runner(log);
     thread::scope(|scope| {
-        let other_rewrite = lock(&open.runner.turns.rewriting);
+        let other_rewrite = lock(&runner.turns.rewriting);
         let (redaction, began) = (scope.spawn(|| log.redact(offset)), Instant::now());
-        while !log.removals().is_watched() {
+        while runner.waits.load(Relaxed) == 0 {
             assert!(began.elapsed().as_secs() < 120, "it never began");
             thread::yield_now();
         }

@@ -24,7 +24,7 @@ fn assert_lost(log: &WasmLog, offset: Offset) {
         "{error}"
     );
     assert_eq!(log.sync(), Ok(()));
-    assert_eq!(log.generation(), 1);
+    assert_ne!(log.generation(), 0);
     assert_eq!(
         log.locate(offset).unwrap().gap.unwrap().cause,
         GapCause::Lost
@@ -86,15 +86,16 @@ fn a_loss_is_reported_although_the_first_restart_fails() {
 }
 
 #[test]
-fn the_next_guest_shows_what_a_trapped_truncation_has_removed() {
+fn subscriptions_learn_of_a_truncation_that_has_trapped() {
     let directory = directory();
     let log = unruly(directory.path());
-    // This guest's next offset counts the calls that ask for it, so its replacement begins at 1 again.
-    while log.next_offset().unwrap() < Offset(5) {}
-    let truncations = log.removals().watch();
-    let truncated = log.work(|runner| runner.truncate_after(Offset(2)));
-    assert_eq!(truncated.unwrap_err().kind(), ErrorKind::Trapped);
-    assert_eq!(truncations.take(), Some(Offset(1)));
+    let mut subscription = log.subscribe(Offset(100));
+    // This guest can locate nothing, so only the inner log gets as far as the truncation.
+    let trapped = log.inner.log().unwrap().truncate_after(Offset(2));
+    assert_eq!(Error::from(trapped.unwrap_err()).kind(), ErrorKind::Trapped);
+    log.check().unwrap().unwrap();
+    let error = subscription.next_timeout(Duration::ZERO).unwrap_err();
+    assert_eq!(error.truncated_to(), Some(Offset(3)));
 }
 
 #[test]
@@ -118,7 +119,7 @@ fn a_panic_of_the_clock_loses_nothing() {
         |log| _ = put(log, &["small"]),
         |log| _ = put(log, &[&"large".repeat(10_000)]),
         |log| _ = log.compact(&Compaction::new()),
-        |log| _ = log.enforce_retention(),
+        |log| _ = log.enforce_retention_with(&Retention::new(), None),
         |log| _ = log.retained_from(&Retention::new(), None),
     ];
     for call in calls {

@@ -167,13 +167,13 @@ fn retention_is_enforced_when_a_segment_is_full() {
             let active = now.last().unwrap().base;
             if segments.last() != Some(&active) {
                 segments.push(active);
-                let bytes: u64 = now.iter().map(|segment| segment.store_bytes).sum();
+                let sealed = &now[..now.len() - 1];
+                let bytes: u64 = sealed.iter().map(|segment| segment.store_bytes).sum();
                 let is_too_old = |next: Offset| (next.0 - 1) * 1000 + 20_000 < 60_000;
                 if retention == in_bytes {
                     assert!(bytes <= bytes_max, "{now:?}");
                     assert!(n < 40 || bytes + 600 > bytes_max, "{now:?}");
                 } else {
-                    let sealed = &now[..now.len() - 1];
                     assert!(
                         !sealed.iter().any(|segment| is_too_old(segment.next)),
                         "{now:?}"
@@ -323,26 +323,6 @@ fn a_compaction_that_does_not_return_is_stopped() {
         "{:?}",
         began.elapsed()
     );
-}
-
-#[test]
-fn a_trap_in_the_background_is_reported_by_the_next_append() {
-    let directory = directory();
-    let options = Options::new()
-        .durability(Durability::Written)
-        .segment_bytes_max(1 << 20)
-        .retention(Retention::new().bytes_max(1));
-    let limits = Limits::of(&options);
-    let module = guest!("unruly").unwrap();
-    let log = WasmLog::open_module(module, directory.path(), Mode::Write, options, limits).unwrap();
-    let append = || log.append_batch_with(&[NewRecord::new("x")], Durability::Written.into());
-    // This append creates a file, so retention is enforced, which breaks the guest.
-    assert_eq!(append(), Ok(Offset(0)..Offset(1)));
-    assert_discarded(&log, append(), "5 instead of a status");
-    // These appends create no file, so they do not trigger retention.
-    for _ in 0..3 {
-        assert_eq!(append(), Ok(Offset(0)..Offset(1)));
-    }
 }
 
 #[test]

@@ -14,7 +14,7 @@ use proglog::{Clock, Durability, GapCause, NewRecord, Next, Offset, Options};
 use proglog_engine::{native::NativeLog, reopening::PAUSE};
 use tempfile::TempDir;
 
-use crate::{Engine, Error, ErrorKind, Mode, Result, WasmLog};
+use crate::{Engine, ErrorKind, Mode, Result, WasmLog};
 
 thread_local! {
     /// Makes the clock panic. A panic during an append poisons the native log, as a failed write does.
@@ -94,10 +94,7 @@ impl Failing {
                 assert!(catch_unwind(AssertUnwindSafe(append)).is_err());
                 PANICS.set(false);
             }
-            Log::Wasm(log) => {
-                let error = Error::new(ErrorKind::Io, "could not sync 0.store");
-                log.inner.log().unwrap().runner.poison.set(error).unwrap();
-            }
+            Log::Wasm(log) => super::runner(log).poison("could not sync 0.store".to_owned()),
         }
     }
 

@@ -22,9 +22,7 @@ fn readers(log: &WasmLog) -> usize {
 
 /// Reads a value without the main guest. This thread's next `read` then tries the same reader first.
 fn pooled(log: &WasmLog, offset: u64) -> Option<String> {
-    let record = runner(log)
-        .read_pool
-        .read(0, Offset(offset), log.removals())?;
+    let record = runner(log).read_pooled(0, Offset(offset))?;
     Some(String::from_utf8(record.value().to_vec()).unwrap())
 }
 
@@ -153,7 +151,7 @@ fn an_outdated_reader_returns_nothing_even_before_it_is_discarded() {
     let log = writer(&directory, Options::new());
     log.append("a").unwrap();
     start_reader(&log).unwrap();
-    log.removals().note();
+    runner(&log).note_removal();
     assert_eq!(pooled(&log, 0), None);
 }
 

@@ -166,7 +166,7 @@ fn a_subscription_of_a_closed_log_ignores_the_next_writer() {
 
 #[cfg(unix)]
 #[test]
-fn a_subscription_of_a_closed_log_delivers_no_replaced_record() {
+fn a_subscription_of_a_closed_log_delivers_no_record_of_another_log() {
     let removals: [fn(&Path); 2] = [
         |path| fs::remove_dir_all(path).unwrap(),
         |path| {
@@ -182,9 +182,9 @@ fn a_subscription_of_a_closed_log_delivers_no_replaced_record() {
         let [mut early, mut subscription] = [1, 1].map(|it| log.subscribe(Offset(it)));
         log.close_anyway().unwrap();
         remove(directory.path());
-        assert_yields(&mut *early, &["Closed", "Ended"]);
+        assert_yields(&mut *early, &["own", "Ended"]);
         put(&writer(&directory, Options::new()), &["foreign"; 2]);
-        assert_yields(&mut *subscription, &["Closed", "Ended"]);
+        assert_yields(&mut *subscription, &["own", "Ended"]);
     }
 }
 

@@ -33,9 +33,9 @@ fn filled(path: &Path) -> (WasmLog, Vec<Record>) {
 fn a_visit_needs_no_guest_and_keeps_to_its_range_and_segment() {
     let directory = directory();
     let (log, records) = filled(directory.path());
-    let open = log.inner.log().unwrap();
+    let runner = runner(&log);
     // Hold the guest's lock, as a running sync would.
-    let _busy = lock(&open.runner.guest);
+    let _busy = lock(&runner.guest);
     let native = open_to_read(directory.path(), Options::new()).unwrap();
     for log in [&log as &dyn Engine, &native] {
         for from in 0..20 {

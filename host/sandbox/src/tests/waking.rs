@@ -18,7 +18,7 @@ fn assert_wakes(expected: Result<Option<&str>, ErrorKind>, change: impl FnOnce(&
     let end = put(&*log, &["a", "b"]).next();
     let wait = move |log: &WasmLog| log.subscribe(end).next_timeout(Duration::MAX);
     let subscriptions = [spawn(&log, wait), spawn(&log, wait)];
-    wait_until(|| log.inner.opener().changes.waits.load(SeqCst) >= 2);
+    wait_until(|| runner(&log).waits.load(SeqCst) >= 2);
     change(&log);
     for subscription in subscriptions {
         let next = join(subscription);
@@ -72,8 +72,7 @@ fn closing_wakes_subscriptions() {
 fn a_reopening_wakes_subscriptions() {
     assert_wakes(Ok(Some("recovered")), |log| {
         write_unpublished(log, "recovered");
-        let error = Error::new(ErrorKind::Io, "could not sync 0.store");
-        runner(log).poison.set(error).unwrap();
+        runner(log).poison("could not sync 0.store".to_owned());
         log.check().unwrap().unwrap();
     });
 }

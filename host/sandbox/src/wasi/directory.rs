@@ -19,21 +19,22 @@ use std::{
 
 use cap_std::fs::{DirEntry, OpenOptions};
 use proglog::{
+    Offset,
     embed::system::uninterrupted,
     format::{STORE_SUFFIX, base_in_name},
     storage::{Access, Backend, BackendFile, FsBackend},
 };
-use proglog_engine::{Mode, Result, lock};
+use proglog_engine::{Mode, lock};
 use wasi_common::{
     Error, ErrorExt, WasiDir,
     dir::{OpenResult, ReaddirCursor, ReaddirEntity},
     file::{FdFlags, FileType, Filestat, OFlags},
     snapshots::preview_1::types::Errno,
-    sync::{Dir, ambient_authority, dir::Dir as Files},
+    sync::{Dir, ambient_authority},
 };
 
 use super::{
-    file::GuestFile,
+    file::{GuestFile, stat_of, type_of},
     files::{OpenFile, for_guest},
     system,
     write_back::WriteBack,
@@ -43,13 +44,12 @@ use super::{
 /// subdirectories. In [`Mode::Read`] the guest cannot write.
 #[derive(Clone)]
 pub(crate) struct GuestDir {
-    shared: Arc<Shared>,
+    shared: Arc<Directory>,
 }
 
-struct Shared {
+struct Directory {
     mode: Mode,
     entries: Dir,
-    files: Files,
     /// The names in the directory when the guest began to list them.
     listing: Mutex<Vec<ReaddirEntity>>,
     /// The most recently opened file, held until [`GuestDir::take_opened`] is called.
@@ -75,39 +75,37 @@ const FILE_BYTES_MIN: u64 = 1 << 20;
 
 impl GuestDir {
     /// Opens the directory. In [`Mode::Write`] it is locked.
-    pub(crate) fn open(directory: &Path, mode: Mode, removals: Arc<AtomicU64>) -> Result<Self> {
+    pub(crate) fn open(
+        directory: &Path,
+        mode: Mode,
+        removals: Arc<AtomicU64>,
+    ) -> proglog::Result<Self> {
         let host = match mode {
             Mode::Write => FsBackend::open_existing(directory)?,
             Mode::Read => FsBackend::open_read_only(directory)?,
         };
-        let failed = |e| proglog_engine::failed("open directory", directory, &e);
-        let entries = uninterrupted(|| Dir::open_ambient_dir(directory, ambient_authority()))
-            .map_err(failed)?;
-        Self::new(mode, Arc::new(host), entries, removals).map_err(failed)
+        let entries = uninterrupted(|| Dir::open_ambient_dir(directory, ambient_authority()));
+        let entries = entries.map_err(|e| not_opened(directory, e))?;
+        Ok(Self::new(mode, Arc::new(host), entries, removals))
     }
 
-    /// Returns the same directory for another guest, which can only read it.
-    pub(crate) fn read_only(&self) -> io::Result<Self> {
-        let Shared { host, entries, .. } = &*self.shared;
-        Self::new(
+    /// Returns the same directory, whose path is `directory`, for another guest that can only read it.
+    pub(crate) fn read_only(&self, directory: &Path) -> proglog::Result<Self> {
+        let Directory { host, entries, .. } = &*self.shared;
+        let entries = entries.try_clone().map_err(|e| not_opened(directory, e))?;
+        Ok(Self::new(
             Mode::Read,
             Arc::clone(host),
-            entries.try_clone()?,
+            entries,
             Arc::default(),
-        )
+        ))
     }
 
-    fn new(
-        mode: Mode,
-        host: Arc<FsBackend>,
-        entries: Dir,
-        removals: Arc<AtomicU64>,
-    ) -> io::Result<Self> {
-        Ok(Self {
-            shared: Arc::new(Shared {
+    fn new(mode: Mode, host: Arc<FsBackend>, entries: Dir, removals: Arc<AtomicU64>) -> Self {
+        Self {
+            shared: Arc::new(Directory {
                 mode,
                 host,
-                files: Files::from_cap_std(entries.try_clone()?),
                 entries,
                 listing: Mutex::default(),
                 opened: Mutex::default(),
@@ -118,7 +116,7 @@ impl GuestDir {
                 is_revoked: Arc::default(),
                 removals,
             }),
-        })
+        }
     }
 
     pub(crate) fn mode(&self) -> Mode {
@@ -171,10 +169,18 @@ impl GuestDir {
         self.shared.bytes_read.load(Relaxed)
     }
 
-    /// Returns how many times guests have created or renamed a file. An append increases this count only when it starts
-    /// a new segment.
+    /// Returns how many times guests have created or renamed a file.
     pub(crate) fn names_made(&self) -> u64 {
         self.shared.names_made.load(Relaxed)
+    }
+
+    /// Returns the base offsets of the segments, lowest first. The guest would open every segment to list it.
+    pub(crate) fn bases(&self) -> io::Result<Vec<Offset>> {
+        let names = self.shared.host.list()?;
+        let mut bases =
+            Vec::from_iter(names.iter().filter_map(|it| base_in_name(it, STORE_SUFFIX)));
+        bases.sort_unstable();
+        Ok(bases)
     }
 
     /// Returns the total size of all files in bytes, counting each file as at least [`FILE_BYTES_MIN`].
@@ -187,7 +193,7 @@ impl GuestDir {
     }
 }
 
-impl Shared {
+impl Directory {
     fn may_write(&self) -> Result<(), Error> {
         match self.mode {
             Mode::Read => Err(Errno::Rofs.into()),
@@ -220,17 +226,12 @@ impl Shared {
     }
 
     /// Returns the metadata of a file, without following a link, or else of the directory.
-    async fn stat(&self, name: Option<&str>) -> Result<Filestat, Error> {
-        loop {
-            let stat = match name {
-                Some(name) => self.files.get_path_filestat(name, false).await,
-                None => self.files.get_filestat().await,
-            };
-            match stat {
-                Err(e) if matches!(e.downcast_ref(), Some(Errno::Intr)) => {}
-                stat => return stat.map_err(for_guest),
-            }
-        }
+    fn stat(&self, name: Option<&str>) -> Result<Filestat, Error> {
+        let metadata = uninterrupted(|| match name {
+            Some(name) => self.entries.symlink_metadata(name),
+            None => self.entries.dir_metadata(),
+        });
+        Ok(stat_of(&metadata.map_err(for_guest)?))
     }
 
     fn list(&self) -> Result<Vec<ReaddirEntity>, Error> {
@@ -248,12 +249,7 @@ impl Shared {
         add(".".to_owned(), FileType::Directory);
         add("..".to_owned(), FileType::Directory);
         for entry in self.read_entries()? {
-            let file_type = match uninterrupted(|| entry.file_type())? {
-                it if it.is_file() => FileType::RegularFile,
-                it if it.is_dir() => FileType::Directory,
-                it if it.is_symlink() => FileType::SymbolicLink,
-                _ => FileType::Unknown,
-            };
+            let file_type = type_of(uninterrupted(|| entry.file_type())?);
             // Skip names that are not Unicode: the guest cannot represent them, and log files never have such names.
             if let Ok(name) = entry.file_name().into_string() {
                 add(name, file_type);
@@ -264,8 +260,8 @@ impl Shared {
 
     /// Returns whether a regular file exists. Fails for other kinds of files: opening a pipe could block, and a link
     /// could lead outside the directory.
-    async fn has_file(&self, path: &str) -> Result<bool, Error> {
-        match self.stat(Some(path)).await {
+    fn has_file(&self, path: &str) -> Result<bool, Error> {
+        match self.stat(Some(path)) {
             Ok(stat) if stat.filetype == FileType::RegularFile => Ok(true),
             Ok(_) => Err(Error::invalid_argument().context("not a regular file")),
             Err(e) if matches!(e.downcast_ref(), Some(Errno::Noent)) => Ok(false),
@@ -304,7 +300,7 @@ impl WasiDir for GuestDir {
         if writes {
             shared.may_write()?;
         }
-        match shared.has_file(path).await? {
+        match shared.has_file(path)? {
             true if oflags.contains(OFlags::EXCLUSIVE) => return Err(Error::exist()),
             true => {}
             false if makes => {
@@ -371,10 +367,10 @@ impl WasiDir for GuestDir {
         if !to_dir.as_any().is::<Self>() {
             return Err(Errno::Notcapable.into());
         }
-        if !shared.has_file(from).await? {
+        if !shared.has_file(from)? {
             return Err(Errno::Noent.into());
         }
-        shared.has_file(to).await?;
+        shared.has_file(to)?;
         let renamed = system::rename(&shared.entries, &shared.host, from, to);
         shared.note_new_name();
         shared.note_removal();
@@ -382,7 +378,7 @@ impl WasiDir for GuestDir {
     }
 
     async fn get_filestat(&self) -> Result<Filestat, Error> {
-        self.shared.stat(None).await
+        self.shared.stat(None)
     }
 
     async fn get_path_filestat(&self, path: &str, _follow: bool) -> Result<Filestat, Error> {
@@ -423,7 +419,7 @@ impl WasiDir for GuestDir {
             // The guest's time limit cannot interrupt a comparison. After a refusal, it copies the file.
             const COMPARED_BYTES_MAX: u64 = 1 << 30;
             if bytes.end.saturating_sub(bytes.start) > COMPARED_BYTES_MAX
-                || !self.shared.has_file(path).await?
+                || !self.shared.has_file(path)?
             {
                 return Err(Errno::Noent.into());
             }
@@ -442,7 +438,15 @@ impl WasiDir for GuestDir {
         if let Some(stat) = system::stat_without_times(&self.shared.entries, path) {
             return Ok(stat);
         }
-        self.shared.stat(Some(path)).await
+        self.shared.stat(Some(path))
+    }
+}
+
+fn not_opened(directory: &Path, source: io::Error) -> proglog::Error {
+    proglog::Error::Io {
+        action: "open directory",
+        file: directory.display().to_string(),
+        source,
     }
 }
 

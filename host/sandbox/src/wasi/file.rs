@@ -40,6 +40,29 @@ impl GuestFile {
     }
 }
 
+/// Converts metadata for the guest, which gets no times.
+pub(super) fn stat_of(metadata: &Metadata) -> Filestat {
+    Filestat {
+        device_id: metadata.dev(),
+        inode: metadata.ino(),
+        filetype: type_of(metadata.file_type()),
+        nlink: metadata.nlink(),
+        size: metadata.len(),
+        atim: None,
+        mtim: None,
+        ctim: None,
+    }
+}
+
+pub(super) fn type_of(file_type: cap_std::fs::FileType) -> FileType {
+    match file_type {
+        it if it.is_file() => FileType::RegularFile,
+        it if it.is_dir() => FileType::Directory,
+        it if it.is_symlink() => FileType::SymbolicLink,
+        _ => FileType::Unknown,
+    }
+}
+
 // WASI allows short reads and writes, so the positioned ones transfer only the first buffer that is not empty.
 #[async_trait::async_trait]
 impl WasiFile for GuestFile {
@@ -52,18 +75,8 @@ impl WasiFile for GuestFile {
     }
 
     async fn get_filestat(&self) -> Result<Filestat, Error> {
-        let metadata =
-            uninterrupted(|| Metadata::from_file(self.file.as_file())).map_err(for_guest)?;
-        Ok(Filestat {
-            device_id: metadata.dev(),
-            inode: metadata.ino(),
-            filetype: FileType::RegularFile,
-            nlink: metadata.nlink(),
-            size: metadata.len(),
-            atim: None,
-            mtim: None,
-            ctim: None,
-        })
+        let metadata = uninterrupted(|| Metadata::from_file(self.file.as_file()));
+        Ok(stat_of(&metadata.map_err(for_guest)?))
     }
 
     async fn set_filestat_size(&self, size: u64) -> Result<(), Error> {

@@ -9,7 +9,7 @@ use std::{
     io,
     ops::Range,
     sync::{
-        Arc, Mutex,
+        Arc, LazyLock, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
@@ -182,6 +182,17 @@ pub(crate) fn for_guest(error: impl Into<Error>) -> Error {
             _ => Errno::Io.into(),
         },
     }
+}
+
+/// Returns the operating system's error number for which the guest gets `errno`. Only Unix has such numbers.
+pub(crate) fn os_error_of(errno: i32) -> Option<i32> {
+    // It comes first, because every number that WASI lacks gives the same errno.
+    const EIO: i32 = 5;
+    static PAIRS: LazyLock<Vec<(i32, i32)>> = LazyLock::new(|| {
+        let numbers = [EIO].into_iter().chain(1..140).filter(|_| cfg!(unix));
+        Vec::from_iter(numbers.map(|it| (errno_of(Err(io::Error::from_raw_os_error(it))), it)))
+    });
+    PAIRS.iter().find(|it| it.0 == errno).map(|it| it.1)
 }
 
 /// Stores the number of bytes transferred in the guest's memory, and returns the errno.

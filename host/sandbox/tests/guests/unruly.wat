@@ -21,11 +21,16 @@
   (data (i32.const 192) "\a0\00\00\00\13\00\00\00")
   ;; 208: the name of a file.
   (data (i32.const 208) "hoarded")
-  ;; 240: the result of a search for producers.
+  ;; 240: the result of a search for producers, and the fields of an error that has none.
   (data (i32.const 240) "null")
+  ;; 256: the report of a recovery.
+  (data (i32.const 256) "{\"segments\":[]}")
 
   ;; What last_error gives.
   (global $message (mut i64) (i64.const 0x13_00000000))
+  ;; What last_error_fields gives.
+  (global $fields (mut i64) (i64.const 0x4_000000f0))
+  (global $has_told_lowest (mut i32) (i32.const 0))
   ;; How often the guest was opened is in no one's memory: each is a new instance.
   (global $calls (mut i64) (i64.const 0))
   (global $tombstones_kept_ms (mut i64) (i64.const 0))
@@ -44,23 +49,17 @@
       (else (i32.const 0x10000))))
   (func (export "dealloc") (param i32 i32) (result i32) (i32.const 0))
   (func (export "open") (param i32 i32 i32 i64 i64 i64 i64) (result i32) (i32.const 1))
-  ;; With the promise `written` it makes a file, as for a new segment. Else it fails, and its message is not text.
-  (func (export "append") (param i32 i32 i32 i64) (param $promise i32) (param i64) (result i64)
-    (if (i32.eq (local.get $promise) (i32.const 2))
-      (then
-        (drop (call $path_open (i32.const 3) (i32.const 0) (i32.const 208) (i32.const 7) (i32.const 1)
-          (i64.const 0x40) (i64.const 0) (i32.const 0) (i32.const 224)))
-        (return (i64.const 0))))
+  ;; Fails, and its message is not text.
+  (func (export "append") (param i32 i32 i32 i64 i32 i64) (result i64)
     (global.set $message (call $packed (i64.const 32) (i64.const 2)))
     (i64.const -10))
-  (func (export "append_batch") (param i32 i32 i32 i32 i64) (result i64) (i64.const -8))
-  (func (export "append_drafts") (param i32 i32 i32 i32 i64) (result i64) (i64.const -8))
+  (func (export "append_batch") (param i32 i32 i32 i32 i64) (result i64) (i64.const -1))
+  (func (export "append_drafts") (param i32 i32 i32 i32 i64) (result i64) (i64.const -1))
   ;; To an id of one byte as few bytes as it likes; to others a conflict without numbers.
   (func (export "producer_last") (param $handle i32) (param $id i32) (param $id_len i32) (result i64)
     (if (result i64) (i32.eq (local.get $id_len) (i32.const 1))
       (then (call $packed (i64.const 64) (i64.const 15)))
-      (else (i64.const -13))))
-  (func (export "last_conflict") (result i64) (call $packed (i64.const 64) (i64.const 17)))
+      (else (global.set $fields (call $packed (i64.const 128) (i64.const 14))) (i64.const -13))))
 
   (func (export "read") (param $handle i32) (param $offset i64) (result i64)
     (block $3 (block $4 (block $5 (block $6 (block $7 (block $8 (block $9 (block $10
@@ -78,7 +77,7 @@
       (global.set $message (i64.const 0x7fffffff_ffffffff))
       (return (i64.const -3)))
       ;; 9: fails as it should.
-      (return (i64.const -2)))
+      (return (i64.const -1)))
       ;; 8: no status.
       (return (i64.const -77)))
       ;; 7: the frame of another record.
@@ -112,10 +111,11 @@
   (func (export "enforce_retention") (param i32 i64 i64 i64) (result i32) (i32.const 5))
   (func (export "append_verbatim") (param i32 i32 i32 i32) (result i32) (i32.const 0))
   (func (export "append_frames") (param i32 i32 i32) (result i32) (i32.const 0))
-  (func (export "first_since") (param i32 i64) (result i64) (i64.const 0))
-  (func (export "roll") (param i32) (result i32) (i32.const 0))
+  (func (export "set_retention") (param i64 i64) (result i64) (i64.const 1024))
+  (func (export "close_idle_files") (param i32) (result i32) (i32.const 0))
+  (func (export "retain") (param i32) (param $is_whole i32) (result i32) (i32.mul (local.get $is_whole) (i32.const 5)))
   (func (export "replacements") (param i32) (result i64) (i64.const 0))
-  (func (export "last_error_fields") (result i64) (i64.const -1))
+  (func (export "last_error_fields") (result i64) (global.get $fields))
   (func (export "append_awaited") (param i32 i32 i32 i32 i64) (result i64) (i64.const -1))
   (func (export "reserve") (param i32 i64) (result i32) (i32.const -1))
   (func (export "read_unchecked") (param i32 i64 i32) (result i64) (i64.const -1))
@@ -128,14 +128,19 @@
   (func (export "begin_sync") (param i32) (result i64) (i64.const 0))
   (func (export "end_sync") (param i32 i32) (result i32) (i32.const 0))
   (func (export "refresh") (param i32) (result i32) (i32.const 0))
-  (func (export "close") (param i32) (result i32) (i32.const 0))
-  (func (export "lowest_offset") (param i32) (result i64) (i64.const -9223372036854775808))
+  ;; Honest only once, so that the log opens.
+  (func (export "lowest_offset") (param i32) (result i64)
+    (if (global.get $has_told_lowest) (then (return (i64.const -9223372036854775808))))
+    (global.set $has_told_lowest (i32.const 1))
+    (i64.const 0))
+  (func (export "next_offset") (param i32) (result i64) (i64.const 100))
+  (func (export "durable_offset") (param i32) (result i64) (i64.const 0))
   ;; How often it was called: 1 in a new instance.
-  (func (export "next_offset") (param i32) (result i64)
+  (func (export "clock_ahead") (param i32) (result i64)
     (global.set $calls (i64.add (global.get $calls) (i64.const 1)))
     (global.get $calls))
   ;; Opens a file until it may no more, and says how often that was. Of those it has open then, it closes one.
-  (func (export "durable_offset") (param i32) (result i64)
+  (func (export "first_since") (param i32 i64) (result i64)
     (local $opened i64)
     (loop $again
       (if (i32.eqz (call $path_open (i32.const 3) (i32.const 0) (i32.const 208) (i32.const 7) (i32.const 1)
@@ -146,6 +151,6 @@
     (drop (call $fd_close (i32.const 5)))
     (local.get $opened))
   (func (export "locate") (param i32 i64) (result i64) (call $packed (i64.const 64) (i64.const 15)))
-  (func (export "recovery_report") (param i32) (result i64) (call $packed (i64.const 128) (i64.const 14)))
+  (func (export "recovery_report") (param i32) (result i64) (call $packed (i64.const 256) (i64.const 15)))
   (func (export "segments") (param i32) (result i64) (call $packed (i64.const 0) (i64.const 0)))
   (func (export "last_error") (result i64) (global.get $message)))

@@ -40,11 +40,11 @@ type Wake = Box<dyn Fn() -> bool + Send>;
 type Key = (Instant, u64);
 
 /// An alarm that is set. Dropping it cancels it.
-pub(crate) struct Alarm(Key, OwningProcess);
+pub struct Alarm(Key, OwningProcess);
 
 impl Alarm {
     /// Wakes a worker after `wait`. Returns `None` if no thread can be started for that.
-    pub(crate) fn set<T: Send + 'static>(worker: &Arc<Worker<T>>, wait: Duration) -> Option<Self> {
+    pub fn set<T: Send + 'static>(worker: &Arc<Worker<T>>, wait: Duration) -> Option<Self> {
         let worker = Arc::downgrade(worker);
         let wake = |worker: Arc<Worker<T>>| worker.submit(|_| ()) || worker.lock().is_stopped;
         Self::run(Box::new(move || worker.upgrade().is_none_or(wake)), wait)

@@ -16,9 +16,9 @@ const POLL_EVERY: Duration = Duration::from_micros(100);
 
 /// Decides whose turn it is to call the guest. Lock these mutexes before the guest's mutex.
 #[derive(Default)]
-pub(super) struct Turns {
+pub(crate) struct Turns {
     /// Held during a compaction or a redaction.
-    pub(super) rewriting: Mutex<()>,
+    pub(crate) rewriting: Mutex<()>,
     /// Held during a removal in steps, and during a cut, which would give its offsets to other records.
     pub(super) removing: Mutex<()>,
     pub(super) verifying: Mutex<()>,
@@ -30,6 +30,7 @@ pub(super) struct Turns {
 
 impl Turns {
     /// Locks the guest. Counts waiting calls so that long work can yield to them, because the mutex is not fair.
+    #[inline]
     pub(super) fn lock<'a, T>(&self, guest: &'a Mutex<T>) -> MutexGuard<'a, T> {
         guest.try_lock().unwrap_or_else(|poisoned_or_busy| {
             drop(poisoned_or_busy);

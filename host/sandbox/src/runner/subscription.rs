@@ -1,30 +1,32 @@
-//! Implements subscriptions for the wasm engine. A writable log wakes them, and a read-only log is polled.
+//! Reads records for a subscription. A writable log wakes them, and a read-only log is polled.
 
 use std::{
-    ops::Deref,
     sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use proglog::{Next, Offset, Record, embed::ReadHistory};
+use proglog::{
+    Error, Next, Offset, Record, Result,
+    embed::{ReadHistory, Sleeper, Waiting},
+};
+use proglog_engine::{ErrorKind, Mode};
 
 use super::{
-    WasmLog,
-    cursor::{Cursor, check_attempt, history_of},
-    guest::{Fault, Guest},
+    Runner,
+    cursor::{Cursor, after_damage, history_of},
 };
-use crate::{Engine, ErrorKind, Mode, Result, Subscription};
+use crate::guest::{Fault, Guest};
 
 /// Minimum and maximum time between two polls, as for a [`proglog::Subscription`].
 const WAIT_MIN: Duration = Duration::from_millis(1);
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// A subscription that reads a [`WasmLog`] from a given offset and waits for new records.
-pub(super) struct WasmSubscription<L> {
-    pub(super) log: L,
-    cursor: Cursor<L>,
+/// Reads a log from a given offset on, and waits for new records.
+pub(crate) struct Follower {
+    pub(crate) log: Arc<Runner>,
+    cursor: Cursor<Arc<Runner>>,
     history: Option<ReadHistory>,
     /// Whether the poll that was to find the first offset has failed, so that the next read must repeat it.
     has_failed_start: bool,
@@ -34,28 +36,34 @@ pub(super) struct WasmSubscription<L> {
     due: Instant,
 }
 
-impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
-    pub(super) fn new(log: L, from: Offset) -> Self {
+impl Follower {
+    pub(crate) fn new(log: &Arc<Runner>, from: Offset) -> Self {
+        let mut follower = Self::continuing(log, from);
+        follower.history = history_of(log);
+        follower.has_failed_start = follower.note_start().is_err();
+        follower
+    }
+
+    /// Continues a subscription of the log that this one replaces. Waits if `from` is past the end.
+    pub(crate) fn continuing(log: &Arc<Runner>, from: Offset) -> Self {
         let now = Instant::now();
-        let mut subscription = Self {
-            cursor: Cursor::new(log.clone(), from),
-            history: history_of(&log),
+        Self {
+            log: Arc::clone(log),
+            cursor: Cursor::new(Arc::clone(log), from),
+            history: None,
             has_failed_start: false,
-            ended: (log.inner.log()).is_err_and(|e| e.kind() == ErrorKind::Closed),
+            ended: false,
             found: now,
             due: now,
-            log,
-        };
-        subscription.has_failed_start = subscription.note_start().is_err();
-        subscription
+        }
     }
 
     /// Checks that the log has the offsets below the next one, which count as passed, and remembers their records.
     fn note_start(&mut self) -> Result<()> {
         let (log, from) = (&*self.log, self.cursor.offset());
+        log.check_owner()?;
         let is_past_end = || log.call(Guest::end).is_ok_and(|end| from > end);
         if log.mode == Mode::Read && is_past_end() {
-            let _wakes = proglog::embed::Postponed::begin();
             log.refresh()?;
         }
         // The next read reports a failure. With fewer checksums, a truncation is only reported too low.
@@ -71,12 +79,13 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
 
     /// Returns when a read-only log is polled next.
     #[cfg(feature = "stream")]
-    pub(super) fn due(&self) -> Option<Instant> {
+    pub(crate) fn due(&self) -> Option<Instant> {
         (self.log.mode == Mode::Read).then_some(self.due)
     }
 
     /// Returns the next record, if the log has it. Any error other than damage ends the subscription.
-    pub(super) fn try_next(&mut self) -> Result<Next> {
+    #[inline]
+    pub(crate) fn try_next(&mut self) -> Result<Next> {
         if self.ended {
             return Ok(Next::Ended);
         }
@@ -87,11 +96,11 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
         } else {
             self.next_from_log()
         };
-        found.inspect_err(|e| self.ended = e.kind() != ErrorKind::Corrupt)
+        found.inspect_err(|e| self.ended = !matches!(e, Error::Corrupt { .. }))
     }
 
     fn next_from_log(&mut self) -> Result<Next> {
-        self.log.inner.check_owner()?;
+        self.log.check_owner()?;
         if std::mem::take(&mut self.has_failed_start) {
             self.note_start()?;
         }
@@ -99,7 +108,7 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
         // Ask before the read. If the log had ended by then, the read finds its last records.
         let has_ended = self.log.has_ended();
         for attempt in 0.. {
-            check_attempt(attempt)?;
+            self.cursor.check_attempt(attempt)?;
             let (log, history, mut replaced) = (&*self.log, &mut self.history, None);
             let read = self.cursor.fill(|guest, next, bytes| {
                 let read = read_on(log, guest, next, bytes);
@@ -113,7 +122,8 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
             // Check for truncation after the read, so as not to return a new record that reuses a truncated offset.
             let Some(next) = self
                 .cursor
-                .take_truncation()
+                .truncations
+                .take()
                 .into_iter()
                 .chain(replaced)
                 .min()
@@ -126,12 +136,12 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
             };
             self.cursor.seek(offset);
             if next < offset {
-                return Err(proglog::Error::Truncated { offset, next }.into());
+                return Err(Error::Truncated { offset, next });
             }
         }
         match self.take() {
             Some(record) => record.map(Next::Record),
-            None if self.cursor.is_closed() || has_ended? => Ok(Next::Ended),
+            None if has_ended? => Ok(Next::Ended),
             None => Ok(Next::NotYet),
         }
     }
@@ -147,20 +157,21 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
 
     /// Waits until the log's own writer has appended a record.
     fn wait_until(&mut self, deadline: Option<Instant>) -> Result<Next> {
-        let changes = Arc::clone(&self.log.inner.opener().changes);
-        loop {
-            let changes = changes.watch();
-            let found = self.try_next();
-            let left = deadline.map_or(Duration::MAX, |it| {
-                it.saturating_duration_since(Instant::now())
-            });
-            if !matches!(found, Ok(Next::NotYet)) || left.is_zero() {
+        while deadline.is_none_or(|it| Instant::now() < it) {
+            let sleeper = Sleeper::new();
+            let _waiting = Waiting::begin(&self.log.subscribers, Arc::clone(&sleeper).into());
+            let mut found = self.try_next();
+            if matches!(found, Ok(Next::NotYet)) {
+                #[cfg(test)]
+                (self.log.waits).fetch_add(1, std::sync::atomic::Ordering::SeqCst);
+                sleeper.sleep(deadline);
+                found = self.try_next();
+            }
+            if !matches!(found, Ok(Next::NotYet)) {
                 return found;
             }
-            // Nothing announces the end of an outage in which no log was open.
-            let is_open = self.log.inner.writable().is_ok();
-            changes.wait(if is_open { left } else { left.min(WAIT_MAX) });
         }
+        Ok(Next::NotYet)
     }
 
     /// Polls until another process has appended a record.
@@ -169,12 +180,7 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
             let mut now = Instant::now();
             // If the poll is almost due, do it now instead of sleeping again.
             if now + WAIT_MIN > self.due {
-                if let Err(e) = self.log.refresh()
-                    && e.kind() != ErrorKind::Closed
-                {
-                    self.ended = true;
-                    return Err(e);
-                }
+                self.log.refresh().inspect_err(|_| self.ended = true)?;
                 let found = self.try_next();
                 now = Instant::now();
                 if !matches!(found, Ok(Next::NotYet)) {
@@ -190,10 +196,8 @@ impl<L: Deref<Target = WasmLog> + Clone> WasmSubscription<L> {
             thread::sleep(until.saturating_duration_since(now));
         }
     }
-}
 
-impl<L: Deref<Target = WasmLog> + Clone> Subscription for WasmSubscription<L> {
-    fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
+    pub(crate) fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
         let found = self.try_next();
         if !matches!(found, Ok(Next::NotYet)) {
             return found;
@@ -205,14 +209,14 @@ impl<L: Deref<Target = WasmLog> + Clone> Subscription for WasmSubscription<L> {
         }
     }
 
-    fn offset(&self) -> Offset {
+    pub(crate) fn offset(&self) -> Offset {
         self.cursor.offset()
     }
 
-    fn seek(&mut self, to: Offset) {
+    pub(crate) fn seek(&mut self, to: Offset) {
         if to > self.offset() {
-            self.cursor.take_truncation();
-            self.history = history_of(&self.log);
+            self.cursor.truncations.take();
+            self.history = self.history.take().map(|_| ReadHistory::default());
         }
         self.cursor.seek(to);
         self.ended = false;
@@ -223,7 +227,7 @@ impl<L: Deref<Target = WasmLog> + Clone> Subscription for WasmSubscription<L> {
 /// Returns frames starting at the next record, or none at the end of the log. Advances `next` past a gap at the end of
 /// the log, and past the damage that it reports.
 fn read_on(
-    log: &WasmLog,
+    log: &Runner,
     guest: &mut Guest,
     next: &mut Offset,
     bytes: usize,
@@ -231,7 +235,7 @@ fn read_on(
     if *next >= log.observe_end(guest)? {
         return Ok(Bytes::new());
     }
-    let read = match guest.read_unchecked(*next, bytes) {
+    let read = match guest.read_frames(*next, bytes) {
         broken @ Err(Fault::Broken(_)) => return broken,
         read => read,
     };
@@ -244,21 +248,4 @@ fn read_on(
         _ => {}
     }
     read
-}
-
-/// Returns the offset after the damage that a read from `from` has found, possibly behind gaps.
-pub(super) fn after_damage(guest: &mut Guest, mut from: Offset) -> Result<Offset, Fault> {
-    for _ in 0..Guest::GAPS_SKIPPED_MAX {
-        match guest.locate(from).map(|location| location.gap) {
-            Ok(Some(gap)) => from = gap.next(),
-            Ok(None) => return Ok(from.next()),
-            // All records up to the next segment are missing.
-            Err(e) if e.is(ErrorKind::Corrupt) => {
-                let later = guest.segments()?.into_iter().find(|it| it.base > from);
-                return Ok(later.map_or(from.next(), |it| it.base));
-            }
-            Err(e) => return Err(e),
-        }
-    }
-    Ok(from)
 }

@@ -1,38 +1,95 @@
-//! The native engine's scans and subscriptions. Both keep working when the log is reopened.
+//! Scans and subscriptions that keep working when their log is reopened.
 
 use std::{
-    thread,
+    iter, thread,
     time::{Duration, Instant},
 };
 
-use proglog::{Log, Next, Offset, Record, storage::Backend};
+use proglog::{Next, Offset, Record};
 
-use crate::{
-    Result, Subscription, lock,
-    reopening::{Opener, POLL_INTERVAL, Reopening},
-};
+use super::{OpenLog, Opener, POLL_INTERVAL, Reopening};
+use crate::{ErrorKind, Records, Result, Subscription, lock};
+
+/// A log whose subscriptions do not borrow it, and behave like those of [`proglog::Log`].
+pub trait Followed: OpenLog {
+    type Subscription: Subscription + Send;
+
+    fn subscribe(&self, from: Offset) -> Self::Subscription;
+    /// Continues a subscription of the log that this one replaces. Waits if `from` is past the end.
+    fn resubscribe(&self, from: Offset) -> Self::Subscription;
+    /// Returns the next record without waiting for one, and without polling a read-only log.
+    fn try_next(subscription: &mut Self::Subscription) -> Result<Next>;
+}
+
+impl<O: Opener<Log: Followed>> Reopening<O> {
+    /// Implements [`Engine::scan`](crate::Engine::scan).
+    pub fn scan(&self, from: Offset) -> Records<'_> {
+        match self.query(|log| check_start(log, from)) {
+            Ok(()) => Box::new(Following::new(self, from)),
+            Err(error) => Box::new(iter::once(Err(error))),
+        }
+    }
+
+    /// Implements [`Engine::subscribe`](crate::Engine::subscribe).
+    pub fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
+        Box::new(Following::new(self, from))
+    }
+
+    /// Like [`Reopening::truncate`]. Keeps the log's notice of the truncation for the subscriptions that are still on an
+    /// earlier log, even if `call` fails halfway.
+    pub fn truncate_followed(
+        &self,
+        from: Offset,
+        call: impl FnOnce(&O::Log) -> proglog::Result<()>,
+    ) -> Result<()> {
+        self.truncate(from, |log| {
+            let _truncating = lock(&self.truncating);
+            let mut notices = log.resubscribe(Offset(u64::MAX));
+            let truncated = call(log);
+            if let Some(next) = pending_truncation::<O::Log>(&mut notices) {
+                self.note_truncation(next);
+            }
+            Ok(truncated?)
+        })
+    }
+}
+
+/// Fails if a scan would start outside the log.
+pub(crate) fn check_start(log: &impl OpenLog, from: Offset) -> Result<()> {
+    match (from != log.next_offset()?).then(|| log.read(from)) {
+        Some(Err(e)) if matches!(e.kind(), ErrorKind::OffsetOutOfRange | ErrorKind::Trapped) => {
+            Err(e)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn pending_truncation<L: Followed>(subscription: &mut L::Subscription) -> Option<Offset> {
+    L::try_next(subscription).err()?.truncated_to()
+}
 
 /// Reads the records from an offset on. If the log is reopened, reading continues in the reopened log.
-pub(super) struct Following<'a, B: Backend, O: Opener> {
+struct Following<'a, O: Opener<Log: Followed>> {
     log: &'a Reopening<O>,
     generation: u64,
     next: Offset,
     /// `None` if no log was open.
-    records: Option<proglog::Subscription<B>>,
+    records: Option<<O::Log as Followed>::Subscription>,
     /// Whether an error ended the iteration.
     is_ended: bool,
     /// Whether the iterator has returned a record.
     has_returned: bool,
 }
 
-impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
-    pub(super) fn new(log: &'a Reopening<O>, next: Offset) -> Self {
-        let state = log.state();
+impl<'a, O: Opener<Log: Followed>> Following<'a, O> {
+    fn new(log: &'a Reopening<O>, next: Offset) -> Self {
+        // Subscribing may call user code, which must not run under the state's lock.
+        let (generation, open) = (log.generation(), log.log());
         Self {
             log,
-            generation: log.generation(),
+            generation,
             next,
-            records: state.log.as_ref().map(|log| log.subscribe(next)),
+            records: open.ok().map(|log| log.subscribe(next)),
             is_ended: false,
             has_returned: false,
         }
@@ -42,10 +99,7 @@ impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
     #[cold]
     fn resubscribe(&mut self) -> Result<()> {
         // The previous log may still hold the notice of a truncation.
-        let pending = match self.records.as_mut().map(|records| records.try_next()) {
-            Some(Err(proglog::Error::Truncated { next, .. })) => Some(next),
-            _ => None,
-        };
+        let pending = self.records.as_mut().and_then(pending_truncation::<O::Log>);
         // A running truncation may have notified the log's subscriptions already, without being recorded yet.
         let _no_truncation = lock(&self.log.truncating);
         let state = self.log.state();
@@ -73,40 +127,42 @@ impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
 
     /// Returns the next record, waiting up to `wait` for one. Returns `None` while the log is in a failed state or is
     /// being replaced.
-    fn find(&mut self, wait: Duration) -> Result<Option<Next>> {
+    fn find(&mut self, wait: Option<Duration>) -> Result<Option<Next>> {
         if self.is_ended {
             return Ok(Some(Next::Ended));
         }
         if self.generation != self.log.generation() {
+            self.log.check_owner()?;
             self.resubscribe()?;
         }
         let Some(records) = &mut self.records else {
+            self.log.check_owner()?;
             return Ok(self.log.state().is_closed().then_some(Next::Ended));
         };
         let found = match wait {
-            Duration::ZERO => records.try_next(),
-            wait => records.next_timeout(wait),
+            None => O::Log::try_next(records),
+            Some(wait) => records.next_timeout(wait),
         };
         self.next = records.offset();
         match found {
             Ok(Next::Ended) if !self.log.state().is_closed() => Ok(None),
-            Err(proglog::Error::Poisoned { .. }) => Ok(None),
+            Err(e) if e.kind() == ErrorKind::Poisoned => Ok(None),
             Ok(found) => Ok(Some(found)),
             Err(e) => {
-                self.is_ended = !matches!(e, proglog::Error::Corrupt { .. });
-                Err(e.into())
+                self.is_ended = e.kind() != ErrorKind::Corrupt;
+                Err(self.log.recover_from(e))
             }
         }
     }
 }
 
-/// Yields the existing records, and stops after the first error. Handles truncations like [`Log::scan`].
-impl<B: Backend, O: Opener<Log = Log<B>>> Iterator for Following<'_, B, O> {
+/// Yields the existing records, and stops after the first error. Handles truncations like [`proglog::Log::scan`].
+impl<O: Opener<Log: Followed>> Iterator for Following<'_, O> {
     type Item = Result<Record>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let error = match self.find(Duration::ZERO) {
+            let error = match self.find(None) {
                 Ok(Some(Next::Record(record))) => {
                     self.has_returned = true;
                     return Some(Ok(record));
@@ -116,7 +172,7 @@ impl<B: Backend, O: Opener<Log = Log<B>>> Iterator for Following<'_, B, O> {
                 Err(error) => error,
             };
             self.is_ended = true;
-            let end = self.log.log().map(|log| log.next_offset());
+            let end = self.log.query(OpenLog::next_offset);
             match (error.truncated_to(), end) {
                 (Some(next), Ok(end)) if next >= end || !self.has_returned && self.next > end => {
                     return None;
@@ -128,12 +184,12 @@ impl<B: Backend, O: Opener<Log = Log<B>>> Iterator for Following<'_, B, O> {
     }
 }
 
-impl<B: Backend, O: Opener<Log = Log<B>>> Subscription for Following<'_, B, O> {
+impl<O: Opener<Log: Followed>> Subscription for Following<'_, O> {
     fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
         let began = Instant::now();
         loop {
             let left = timeout.saturating_sub(began.elapsed());
-            match self.find(left)? {
+            match self.find(Some(left))? {
                 Some(found) => return Ok(found),
                 None if left.is_zero() => return Ok(Next::NotYet),
                 None => thread::sleep(POLL_INTERVAL.min(left)),
@@ -156,22 +212,4 @@ impl<B: Backend, O: Opener<Log = Log<B>>> Subscription for Following<'_, B, O> {
             records.seek(to);
         }
     }
-}
-
-/// Like [`Reopening::truncate`]. Keeps the log's notice of the truncation for the subscriptions that are still on an
-/// earlier log, even if `call` fails halfway.
-pub(super) fn truncate<B: Backend, O: Opener<Log = Log<B>>>(
-    reopening: &Reopening<O>,
-    from: Offset,
-    call: impl FnOnce(&Log<B>) -> proglog::Result<()>,
-) -> Result<()> {
-    reopening.truncate(from, |log| {
-        let _truncating = lock(&reopening.truncating);
-        let mut notices = log.resubscribe(Offset(u64::MAX));
-        let truncated = call(log);
-        if let Err(proglog::Error::Truncated { next, .. }) = notices.try_next() {
-            reopening.note_truncation(next);
-        }
-        Ok(truncated?)
-    })
 }

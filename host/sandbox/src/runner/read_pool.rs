@@ -17,16 +17,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Offset, Record, embed::system::MOVES_OPEN_FILES, storage::Backend};
-use proglog_engine::lock;
+use proglog::{Offset, Record, Result, embed::system::MOVES_OPEN_FILES};
+use proglog_engine::{ErrorKind, lock};
 
 use super::{
+    Runner,
     descriptors::{DescriptorBudget, Descriptors},
-    guest::Guest,
-    guest_log::Runner,
-    removals::Removals,
 };
-use crate::{ErrorKind, Result};
+use crate::guest::Guest;
 
 /// A log has at most this many readers, and at most one for each CPU.
 const READERS_MAX: usize = 8;
@@ -46,7 +44,6 @@ static DESCRIPTORS: LazyLock<DescriptorBudget> = LazyLock::new(|| match cfg!(tes
 static IS_DISABLED: AtomicBool = AtomicBool::new(false);
 
 /// Keeps all logs of the process from starting readers, for a server that has given all its descriptors to other work.
-#[doc(hidden)]
 pub fn disable_read_pools() {
     IS_DISABLED.store(true, SeqCst);
 }
@@ -58,9 +55,9 @@ thread_local! {
 
 /// The readers of one log. A thread that has locked one of them never waits for the main guest.
 #[derive(Default)]
-pub(super) struct ReadPool {
+pub(crate) struct ReadPool {
     slots: OnceLock<Box<[Slot]>>,
-    /// The value of [`Removals::count`] when outdated readers were last discarded.
+    /// The value of [`Runner::version`] when outdated readers were last discarded.
     discarded_at: AtomicU64,
     contention: Mutex<Contention>,
 }
@@ -74,39 +71,18 @@ struct Reader {
     guest: Guest,
     /// The offsets that the main guest had published before this guest last read the directory.
     offsets: Range<Offset>,
-    /// The value of [`Removals::count`] for which the guest's files are valid.
-    removals: u64,
+    /// The value of [`Runner::version`] for which the guest's files are valid.
+    version: u64,
     _descriptors: Descriptors,
 }
 
 impl ReadPool {
-    /// Reads a record with any free reader that has it, trying the one in slot `first` first.
-    pub(super) fn read(&self, first: usize, offset: Offset, removals: &Removals) -> Option<Record> {
-        let slots = self.slots.get()?;
-        for at in (first..slots.len()).chain(0..first.min(slots.len())) {
-            if let Ok(mut slot) = slots[at].0.try_lock()
-                && let Some(reader) = slot.as_mut().filter(|it| it.offsets.contains(&offset))
-            {
-                PREFERRED.set(Some(at));
-                match reader.guest.read(offset) {
-                    // Check after the read, because a new record may have taken the offset during it.
-                    Ok(record) if reader.removals == removals.count() => return Some(record),
-                    Err(e) if e.is(ErrorKind::Gap) || e.is(ErrorKind::Corrupt) => {}
-                    _ => *slot = None,
-                }
-                break;
-            }
-        }
-        None
-    }
-
     /// Discards all readers if files were removed, so that their disk space becomes free.
     #[inline]
-    pub(super) fn discard_outdated(&self, removals: &Removals) {
-        let count = removals.count();
-        if self.discarded_at.load(SeqCst) != count {
+    pub(super) fn discard_outdated(&self, version: u64) {
+        if self.discarded_at.load(SeqCst) != version {
             self.discard_all();
-            self.discarded_at.store(count, SeqCst);
+            self.discarded_at.store(version, SeqCst);
         }
     }
 
@@ -117,7 +93,7 @@ impl ReadPool {
     }
 
     #[cfg(all(test, unix))]
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         let slots = self.slots.get().into_iter().flatten();
         slots.filter(|slot| lock(&slot.0).is_some()).count()
     }
@@ -125,22 +101,27 @@ impl ReadPool {
 
 impl Runner {
     /// Reads a record with whichever guest is free.
-    pub(super) fn read(&self, offset: Offset) -> Result<Record> {
-        let (pool, removals) = (&*self.read_pool, &*self.opener.removals);
+    #[inline]
+    pub(crate) fn read(&self, offset: Offset) -> Result<Record> {
         let preferred = PREFERRED.take();
-        if let Some(record) = preferred.and_then(|first| pool.read(first, offset, removals)) {
+        if let Some(record) = preferred.and_then(|first| self.read_pooled(first, offset)) {
             return Ok(record);
         }
         if let Ok(slot) = self.guest.try_lock() {
             return self.call_locked(slot, |guest| guest.read(offset));
         }
-        if let Some(record) = pool.read(0, offset, removals) {
+        self.read_while_busy(offset)
+    }
+
+    #[cold]
+    fn read_while_busy(&self, offset: Offset) -> Result<Record> {
+        if let Some(record) = self.read_pooled(0, offset) {
             return Ok(record);
         }
         let began = Instant::now();
         let (record, end) = self.call(|guest| Ok((guest.read(offset)?, guest.end()?)))?;
         // Do not wait for the lock: its holder may be starting a reader.
-        if let Ok(mut contention) = pool.contention.try_lock()
+        if let Ok(mut contention) = self.read_pool.contention.try_lock()
             && contention.add(offset, end, began..Instant::now())
         {
             let began = Instant::now();
@@ -150,17 +131,36 @@ impl Runner {
         Ok(record)
     }
 
+    /// Reads a record with any free reader that has it, trying the one in slot `first` first.
+    pub(crate) fn read_pooled(&self, first: usize, offset: Offset) -> Option<Record> {
+        let slots = self.read_pool.slots.get()?;
+        for at in (first..slots.len()).chain(0..first.min(slots.len())) {
+            if let Ok(mut slot) = slots[at].0.try_lock()
+                && let Some(reader) = slot.as_mut().filter(|it| it.offsets.contains(&offset))
+            {
+                PREFERRED.set(Some(at));
+                self.note_use();
+                match reader.guest.read(offset) {
+                    // Check after the read, because a new record may have taken the offset during it.
+                    Ok(record) if reader.version == self.version() => return Some(record),
+                    Err(e) if e.is(ErrorKind::Gap) || e.is(ErrorKind::Corrupt) => {}
+                    _ => *slot = None,
+                }
+                break;
+            }
+        }
+        None
+    }
+
     /// Refreshes a reader that lacks `offset`, or starts a new one. Returns `None` if neither is possible.
-    pub(super) fn start_reader(&self, offset: Offset) -> Option<()> {
+    pub(crate) fn start_reader(&self, offset: Offset) -> Option<()> {
         // On Windows, a reader's open files would delay removals.
-        if !MOVES_OPEN_FILES || IS_DISABLED.load(SeqCst) || self.poison.get().is_some() {
+        if !MOVES_OPEN_FILES || IS_DISABLED.load(SeqCst) {
             return None;
         }
-        let removals = self.opener.removals.count();
+        let version = self.version();
         // Unless this log holds the lock, a reader could find newer files than the main guest.
-        if self.directory.host().is_read_only() {
-            return None;
-        }
+        self.check_open().ok()?;
         let offsets = self.call(|guest| Ok(guest.lowest_offset()?..guest.end()?));
         let offsets = offsets.ok()?;
         let slots = self.read_pool.slots.get_or_init(|| {
@@ -172,18 +172,21 @@ impl Runner {
         let mut locked = slots.iter().map(|slot| lock(&slot.0));
         let mut slot =
             locked.find(|slot| slot.as_ref().is_none_or(|it| offset >= it.offsets.end))?;
-        let mut reader = match slot.take().filter(|it| it.removals == removals) {
+        let mut reader = match slot.take().filter(|it| it.version == version) {
             Some(mut reader) => reader.guest.refresh().ok().map(|()| reader)?,
             None => Box::new(Reader {
                 _descriptors: DESCRIPTORS.take(Guest::descriptors_max(&self.options))?,
-                guest: self.open_reader()?,
+                guest: self
+                    .start(&self.read_only_directory().ok()?, None, None)
+                    .ok()?,
                 offsets: offsets.clone(),
-                removals,
+                version,
             }),
         };
         // Buffered records are published before they are in the files.
         reader.offsets = offsets.start..offsets.end.min(reader.guest.end().ok()?);
-        (removals == self.opener.removals.count()).then(|| *slot = Some(reader))
+        self.note_use();
+        (version == self.version()).then(|| *slot = Some(reader))
     }
 }
 

@@ -1,66 +1,52 @@
-//! Reads a log in a guest record by record.
+//! Reads records for a scan, and notices truncations that give their offsets to other records.
 
 use bytes::Bytes;
 use proglog::{
-    Offset, Record,
+    Offset, Record, Result,
     embed::{ReadHistory, ScanTruncation},
 };
+use proglog_engine::ErrorKind;
 
 use super::{
-    WasmLog,
-    cursor::{Cursor, check_attempt, history_of},
-    guest::{Fault, Guest},
+    Runner,
+    cursor::{Cursor, after_damage, history_of},
 };
-use crate::{Engine, ErrorKind, Result};
+use crate::guest::{Fault, Guest};
 
 /// How many times in a row a scan retries after a concurrent truncation.
 const TRUNCATIONS_MAX: u32 = 8;
 
-/// An iterator over the records of a [`WasmLog`]. The caller must stop at its end or its first error.
-pub(super) struct WasmScan<'a> {
-    pub(super) cursor: Cursor<&'a WasmLog>,
+/// The position of a scan, and what it knows about the records that it has returned.
+pub(crate) struct ScanReader<'a> {
+    pub(crate) cursor: Cursor<&'a Runner>,
     /// The offset after the highest record that was returned before the cursor's frames, or 0.
     returned_to: Offset,
     history: Option<ReadHistory>,
     truncation: ScanTruncation,
 }
 
-impl<'a> WasmScan<'a> {
-    pub(super) fn of(cursor: Cursor<&'a WasmLog>) -> Self {
+impl<'a> ScanReader<'a> {
+    pub(crate) fn new(log: &'a Runner, from: Offset) -> Self {
         Self {
+            cursor: Cursor::new(log, from),
             returned_to: Offset(0),
-            history: history_of(cursor.log()),
+            history: history_of(log),
             truncation: ScanTruncation::default(),
-            cursor,
         }
     }
 
-    /// Fails if the log is closed, or cannot be read at `from`.
-    pub(super) fn new(log: &'a WasmLog, from: Offset) -> Result<Self> {
-        let mut scan = Self::of(Cursor::new(log, from));
-        log.inner.log()?;
-        scan.fill(Offset(u64::MAX), |guest, _, bytes| {
-            guest.read_unchecked(from, bytes)
-        })?;
-        Ok(scan)
-    }
-
-    /// Like [`Cursor::fill`], but fails if records that the scan has returned were truncated, and new ones have taken
-    /// offsets below the scan's `end`.
-    pub(super) fn fill(
-        &mut self,
-        end: Offset,
-        mut read: impl FnMut(&mut Guest, &mut Offset, usize) -> Result<Bytes, Fault>,
-    ) -> Result<()> {
+    /// Reads ahead with [`read_on`]. Fails if records that the scan has returned were truncated, and new ones have
+    /// taken offsets below the scan's `end`.
+    pub(crate) fn fill(&mut self, end: Offset, has_start: bool) -> Result<()> {
         self.note_consumed();
         let offset = self.cursor.offset();
         let mut attempt = 0;
         loop {
-            check_attempt(attempt)?;
+            self.cursor.check_attempt(attempt)?;
             attempt += 1;
             let (history, passed, mut replaced) = (&mut self.history, self.returned_to, None);
             let filled = self.cursor.fill(|guest, next, bytes| {
-                let read = |guest: &mut Guest| read(guest, next, bytes);
+                let read = |guest: &mut Guest| read_on(guest, next, bytes, has_start);
                 read_and_compare(guest, read, history, passed, &mut replaced)
             });
             let is_current = self.is_read_current(offset, end, replaced);
@@ -72,14 +58,15 @@ impl<'a> WasmScan<'a> {
         }
     }
 
-    /// Reads one record without moving the cursor. Has the errors of [`WasmScan::fill`].
-    pub(super) fn read_alone(&mut self, offset: Offset, end: Offset) -> Result<Record> {
+    /// Reads one record without moving the cursor. Has the errors of [`ScanReader::fill`].
+    pub(crate) fn read_alone(&mut self, offset: Offset, end: Offset) -> Result<Record> {
+        self.cursor.log.check_owner()?;
         self.note_consumed();
         let mut attempt = 0;
         loop {
-            check_attempt(attempt)?;
+            self.cursor.check_attempt(attempt)?;
             attempt += 1;
-            let (log, passed, mut replaced) = (*self.cursor.log(), self.returned_to, None);
+            let (log, passed, mut replaced) = (self.cursor.log, self.returned_to, None);
             let read = match &mut self.history {
                 None => log.read(offset),
                 history => log.call(|guest| {
@@ -101,14 +88,15 @@ impl<'a> WasmScan<'a> {
     ) -> Result<bool> {
         let next = self
             .cursor
-            .take_truncation()
+            .truncations
+            .take()
             .into_iter()
             .chain(replaced)
             .min();
         next.inspect(|&next| self.truncation.note(next, self.returned_to));
-        let log_end = || self.cursor.log().call(Guest::end).unwrap_or_default();
+        let log_end = || self.cursor.log.call(Guest::end).unwrap_or_default();
         match self.truncation.reused_below(|| log_end().min(end)) {
-            Some(next) => Err(proglog::Error::Truncated { offset, next }.into()),
+            Some(next) => Err(proglog::Error::Truncated { offset, next }),
             None => Ok(next.is_none()),
         }
     }
@@ -149,26 +137,10 @@ fn read_and_compare<T>(
     found
 }
 
-impl Iterator for WasmScan<'_> {
-    type Item = Result<Record>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.cursor.has_frames()
-            && let record @ Some(_) = self.cursor.take()
-        {
-            return record;
-        }
-        let read = |guest: &mut Guest, next: &mut Offset, bytes| read_on(guest, next, bytes, true);
-        match self.fill(Offset(u64::MAX), read) {
-            Ok(()) => self.cursor.take(),
-            Err(e) => Some(Err(e)),
-        }
-    }
-}
-
 /// Returns frames starting at the next record. The result is empty at the end of the log. If records were removed from
-/// the beginning, fails if the caller `has_start`, and otherwise continues at the lowest offset.
-pub(super) fn read_on(
+/// the beginning, fails if the caller `has_start`, and otherwise continues at the lowest offset. Advances `next` past
+/// the damage that it reports.
+fn read_on(
     guest: &mut Guest,
     next: &mut Offset,
     bytes: usize,
@@ -176,7 +148,7 @@ pub(super) fn read_on(
 ) -> Result<Bytes, Fault> {
     // The number of attempts is limited, because a faulty guest might always report a truncation.
     for _ in 0..TRUNCATIONS_MAX {
-        match guest.read_unchecked(*next, bytes) {
+        match guest.read_frames(*next, bytes) {
             Err(e) if e.is(ErrorKind::OffsetOutOfRange) => {
                 let lowest = guest.lowest_offset()?;
                 if has_start && *next < lowest {
@@ -187,8 +159,12 @@ pub(super) fn read_on(
                     return Ok(Bytes::new());
                 }
             }
+            Err(e) if e.is(ErrorKind::Corrupt) => {
+                *next = after_damage(guest, *next)?;
+                return Err(e);
+            }
             read => return read,
         }
     }
-    guest.read_unchecked(*next, bytes)
+    guest.read_frames(*next, bytes)
 }

@@ -13,12 +13,13 @@ use std::{
 
 use proglog::{
     Offset, Record,
-    format::{ENTRY_BYTES, STORE_SUFFIX, base_in_name, decode_entry},
+    format::{ENTRY_BYTES, decode_entry},
     storage::{Access, Backend, BackendFile, FsBackend, FsFile},
 };
 use proglog_engine::{lock, visit::visit_pieces};
 
-use super::{WasmLog, descriptors::DescriptorBudget, wasi::GuestDir};
+use super::{Runner, descriptors::DescriptorBudget};
+use crate::wasi::GuestDir;
 
 /// The file descriptors for all concurrent reads in this process. Each read opens up to two files.
 static DESCRIPTORS: LazyLock<DescriptorBudget> = LazyLock::new(|| DescriptorBudget::fraction(32));
@@ -29,27 +30,22 @@ pub(super) struct StoreReader {
     bases: Mutex<Option<(Vec<Offset>, u64)>>,
 }
 
-impl StoreReader {
+impl Runner {
     /// Implements [`Engine::visit_records`](crate::Engine::visit_records), up to the end of one segment.
-    pub(super) fn visit(
-        log: &WasmLog,
+    pub(crate) fn visit_records(
+        &self,
         offsets: Range<Offset>,
         bytes_hint: usize,
         visit: &mut dyn FnMut(&Record<&[u8]>) -> bool,
     ) -> Option<()> {
         let _descriptors = DESCRIPTORS.take(2)?;
-        let version = log.version();
+        let (version, directory) = (self.version(), self.directory());
         // Skip a failed log, because its files may hold records that it has discarded.
-        let open = log.inner.writable().ok()?;
-        let directory = &open.runner.directory;
-        let base = open
-            .store_reader
-            .base_of(directory, version, offsets.start)?;
+        (!self.has_ended().ok()?).then_some(())?;
+        let base = (self.store_reader).base_of(&directory, version, offsets.start)?;
         let (store, position) = open_at(directory.host(), base, offsets.start)?;
         let bytes_read = directory.read_counter();
-        // Do not hold the log while `visit` runs, because closing or reopening it would wait for this call.
-        drop(open);
-        let visit = &mut |record: &Record<&[u8]>| log.version() == version && visit(record);
+        let visit = &mut |record: &Record<&[u8]>| self.version() == version && visit(record);
         visit_pieces(offsets, bytes_hint, visit, |piece, buffer| {
             buffer.resize(piece.bytes_max, 0);
             let read = store.read_at(buffer, position.checked_add(piece.distance)?);
@@ -58,17 +54,15 @@ impl StoreReader {
         });
         Some(())
     }
+}
 
+impl StoreReader {
     /// Returns the base offset of the segment that holds `offset`.
     fn base_of(&self, directory: &GuestDir, version: u64, offset: Offset) -> Option<Offset> {
         let (mut known, changes) = (lock(&self.bases), directory.names_made() + version);
         known.take_if(|(_, listed_at)| *listed_at != changes);
         if known.is_none() {
-            let names = directory.host().list().ok()?;
-            let base = |name: &String| base_in_name(name, STORE_SUFFIX);
-            let mut bases: Vec<_> = names.iter().filter_map(base).collect();
-            bases.sort_unstable();
-            *known = Some((bases, changes));
+            *known = Some((directory.bases().ok()?, changes));
         }
         let (bases, _) = known.as_ref()?;
         bases[..bases.partition_point(|base| *base <= offset)]
