@@ -2,7 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use proglog::{Clock, Durability, Log, Next, Offset, Options};
 
 use crate::{
@@ -166,6 +166,23 @@ macro_rules! subject {
                     seen.add(record?.value());
                 }
                 Ok(seen)
+            }
+
+            fn reverse_scan(&self, records: u64) -> Result<Seen> {
+                let mut seen = Seen::default();
+                for record in self.log.scan(..Offset(records)).rev() {
+                    seen.add(record?.value());
+                }
+                Ok(seen)
+            }
+
+            fn timestamp_ms(&self, n: u64) -> Result<u64> {
+                let timestamp_ms = self.log.read(Offset(n))?.timestamp_ms();
+                timestamp_ms.context("a record has no timestamp")
+            }
+
+            fn first_since(&self, timestamp_ms: u64) -> Result<u64> {
+                Ok(self.log.first_since(timestamp_ms)?.0)
             }
 
             #[inline]

@@ -2,6 +2,8 @@
 
 #[cfg(feature = "wasm")]
 mod concurrent;
+#[cfg(feature = "wasm")]
+mod one_thread;
 
 use crate::{
     floors::{self, *},
@@ -196,6 +198,8 @@ pub fn all() -> Vec<Row> {
     rows.extend(opens());
     rows.extend(sizes());
     rows.extend(engines());
+    #[cfg(feature = "wasm")]
+    rows.extend(one_thread::all());
     #[cfg(feature = "wasm")]
     rows.extend(concurrent::all());
     rows.extend(long());
@@ -622,7 +626,6 @@ fn sizes() -> Vec<Row> {
 
 #[cfg(feature = "wasm")]
 fn engines() -> Vec<Row> {
-    use self::concurrent::beside_log;
     use crate::engines::{NATIVE, NATIVE_THREADED, WASM};
     let engine_row = |id, title, unit, workload, goal| Row {
         contenders: [NATIVE_THREADED, NATIVE, WASM]
@@ -667,19 +670,6 @@ fn engines() -> Vec<Row> {
             Unit::Records,
             Workload::Scan { verify_once: false },
             slower("wasm ÷ native, no threads ≤ 1.5 ×", 1.5),
-        ),
-        beside_log(
-            "engine_buffered",
-            "Wasm engine: append one by one, buffered, 700 B",
-            Workload::Append {
-                promise: Promise::Buffered,
-                value_bytes: 700,
-            },
-        ),
-        beside_log(
-            "engine_scan_log",
-            "Wasm engine: scan, 1 KiB",
-            Workload::Scan { verify_once: false },
         ),
         engine_row(
             "engine_longest",

@@ -115,7 +115,7 @@ impl Runner {
         let data = contender.workload.data();
         let directory = match data {
             Data::Fresh => self.fresh()?,
-            Data::Closed { .. } | Data::Grown { .. } | Data::Segments { .. } | Data::Small => {
+            Data::Closed { .. } | Data::Grown { .. } | Data::Segments { .. } | Data::Small { .. } => {
                 self.made(row, contender, data)?
             }
             Data::Killed(_) => {

@@ -95,6 +95,21 @@ pub trait Subject: Send + Sync {
         bail!("cannot scan")
     }
 
+    /// Reads the first `records` records, from the last one backwards.
+    fn reverse_scan(&self, _records: u64) -> Result<Seen> {
+        bail!("cannot scan backwards")
+    }
+
+    /// Returns the timestamp of the record with this number.
+    fn timestamp_ms(&self, _n: u64) -> Result<u64> {
+        bail!("has no timestamps")
+    }
+
+    /// Returns the number of the first record with this timestamp or a later one.
+    fn first_since(&self, _timestamp_ms: u64) -> Result<u64> {
+        bail!("cannot search by time")
+    }
+
     /// Whether [`fill`](crate::workload::fill) may append in batches. True only if batching does not slow later reads.
     fn fills_in_batches(&self) -> bool {
         false

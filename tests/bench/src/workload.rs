@@ -2,6 +2,7 @@
 //! subject does not get another one's memory, threads or global settings.
 
 mod concurrent;
+mod search;
 
 use std::{
     cell::Cell,
@@ -89,7 +90,11 @@ pub enum Workload {
     ConcurrentRead {
         readers: u64,
         writer: bool,
+        value_bytes: usize,
     },
+    /// Searches by time.
+    FirstSince,
+    ReverseScan,
     /// The time from an append until a subscriber has the record.
     Delivery,
 }
@@ -107,8 +112,8 @@ pub enum Data {
     Segments { segments: u64 },
     /// A copy of a log whose process was killed.
     Killed(Kill),
-    /// A small closed log for [`Workload::ConcurrentRead`]. Several measurements share it, and some append to it.
-    Small,
+    /// A small closed log with values of this size. Several measurements share it, and some append to it.
+    Small { value_bytes: usize },
 }
 
 /// When a process is killed after its last append.
@@ -133,7 +138,8 @@ impl Workload {
             Self::LongAppend { bytes } | Self::LongRandom { bytes } => Data::Grown { bytes },
             Self::OpenSegments { segments } => Data::Segments { segments },
             Self::OpenKilled(kill) => Data::Killed(kill),
-            Self::ConcurrentRead { .. } => Data::Small,
+            Self::ConcurrentRead { value_bytes, .. } => Data::Small { value_bytes },
+            Self::FirstSince | Self::ReverseScan => Data::Small { value_bytes: concurrent::VALUE_BYTES },
             _ => Data::Fresh,
         }
     }
@@ -194,11 +200,11 @@ impl Given<'_> {
             Data::Killed(_) if self.quick => (60_000 << 10, None),
             Data::Killed(_) => ((7 * SEGMENT_RECORDS + 60_000) << 10, None),
             Data::Fresh => (0, None),
-            Data::Small => {
+            Data::Small { value_bytes } => {
                 return Setup {
                     exists: true,
-                    records: concurrent::READ_RECORDS,
-                    ..self.setup(Promise::Buffered, concurrent::VALUE_BYTES, 0)
+                    records: concurrent::read_records(value_bytes),
+                    ..self.setup(Promise::Buffered, value_bytes, 0)
                 };
             }
         };
@@ -291,9 +297,11 @@ pub fn measure(workload: Workload, kind: &Kind, given: &Given<'_>) -> Result<f64
         Workload::ConcurrentAppend { threads, records } => {
             concurrent::append(kind, given, threads, records)
         }
-        Workload::ConcurrentRead { readers, writer } => {
+        Workload::ConcurrentRead { readers, writer, .. } => {
             concurrent::read(kind, given, readers, writer)
         }
+        Workload::FirstSince => search::first_since(kind, given),
+        Workload::ReverseScan => search::reverse_scan(kind, given),
         Workload::Delivery => concurrent::delivery(kind, given),
     }
 }

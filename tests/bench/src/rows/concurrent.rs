@@ -10,7 +10,7 @@ use crate::{
     workload::Workload,
 };
 
-const LOG: Kind = Kind {
+pub const LOG: Kind = Kind {
     name: "Log",
     group: Group::Floor,
     ..PROGLOG
@@ -18,7 +18,7 @@ const LOG: Kind = Kind {
 
 pub fn all() -> Vec<Row> {
     let append = |threads, records| Workload::ConcurrentAppend { threads, records };
-    let read = |readers, writer| Workload::ConcurrentRead { readers, writer };
+    let read = |readers, writer| Workload::ConcurrentRead { readers, writer, value_bytes: 700 };
     let logs = [LOG, WASM, OKAYWAL, RAFT_ENGINE];
     let readers = [READ_PREAD_RAW, LOG, WASM, OKAYWAL, RAFT_ENGINE];
     let near_log = || at_least("wasm ≥ 0.9 × Log", 0.9, &[LOG.name]);
@@ -43,16 +43,6 @@ pub fn all() -> Vec<Row> {
             vec![
                 near_log(),
                 at_least("wasm ≥ both peers", 1.0, &[OKAYWAL.name, RAFT_ENGINE.name]),
-            ],
-        ),
-        engine_row(
-            "engine_random_1",
-            "Wasm engine: random read, 700 B, 1 thread",
-            read(1, false),
-            &readers,
-            vec![
-                at_least("wasm ≥ 0.7 × pread", 0.7, &[READ_PREAD_RAW.name]),
-                at_least("wasm ≥ 1.3 × raft-engine", 1.3, &[RAFT_ENGINE.name]),
             ],
         ),
         with_alone(engine_row(
@@ -96,13 +86,7 @@ pub fn all() -> Vec<Row> {
     ]
 }
 
-/// Returns a row that compares the wasm engine with `Log` alone.
-pub fn beside_log(id: &'static str, title: &'static str, workload: Workload) -> Row {
-    let goal = at_least("wasm ≥ 0.75 × Log", 0.75, &[LOG.name]);
-    engine_row(id, title, workload, &[LOG, WASM], vec![goal])
-}
-
-fn engine_row(
+pub fn engine_row(
     id: &'static str,
     title: &'static str,
     workload: Workload,
@@ -121,7 +105,7 @@ fn engine_row(
     }
 }
 
-fn at_least(text: &'static str, factor: f64, others: &[&'static str]) -> Goal {
+pub fn at_least(text: &'static str, factor: f64, others: &[&'static str]) -> Goal {
     Goal {
         text,
         check: Check::Ratio {

@@ -19,8 +19,11 @@ use crate::{
 };
 
 pub const VALUE_BYTES: usize = 700;
-/// The records that are read. They fill proglog's first segment, and a part of the second.
-pub const READ_RECORDS: u64 = 100_000;
+
+/// Returns the number of records that are read. They fill proglog's first segment, and a part of the second.
+pub fn read_records(value_bytes: usize) -> u64 {
+    73_000_000 / (value_bytes as u64 + 30)
+}
 
 const APPEND_WARM_UP: Duration = Duration::from_millis(100);
 const READ_WARM_UP: Duration = Duration::from_millis(300);
@@ -47,10 +50,10 @@ pub fn read(kind: &Kind, given: &Given<'_>, readers: u64, writer: bool) -> Resul
         promise: Promise::Synced,
         ..given.existing()
     };
-    let values = Values::new(VALUE_BYTES);
+    let values = Values::new(setup.value_bytes);
     warm(given.directory)?;
     let subject = (kind.open)(&setup)?;
-    let step = MAPPED_AT_A_TIME as usize / 2 / VALUE_BYTES;
+    let step = MAPPED_AT_A_TIME as usize / 2 / setup.value_bytes;
     subject.read_all(&mut (0..setup.records).step_by(step))?;
     settle(given.directory)?;
     let threads = readers + u64::from(writer);
