@@ -21,6 +21,9 @@ GUEST := --package proglog --package proglog-abi --package proglog-wasm
 DEV := --workspace --features external-tests --config .cargo/dev.toml
 # The crates that the manual uses. `proglog-tests` has no page: it selects the features of Clippy's build, which is then reused.
 DOCUMENTED := --package proglog --package proglog-sandbox --package proglog-engine --package proglog-host --package proglog-tests
+# The workspace of the examples that use wasmtime themselves.
+EXAMPLES_MANIFEST := --manifest-path wasm/examples/wasmtime/Cargo.toml
+EXAMPLES := $(EXAMPLES_MANIFEST) --package wasmtime-example --package example-guest --package example-host --package beside-sandbox
 # The program of `make dist`, which the benchmarks measure.
 FASTEST := --profile release-lto --package proglog-host --features grpc,nats,postgres
 
@@ -92,12 +95,12 @@ setup-node:
 fmt: setup-rust ## format the Rust code
 	@echo '==> Formatting'
 	@cargo fmt --all
-	@cargo fmt --manifest-path wasm/examples/wasmtime/Cargo.toml
+	@cargo fmt $(EXAMPLES)
 
 clippy: setup-rust ## check the format, and run Clippy for this system
 	@echo '==> Checking the format'
 	@cargo fmt --all --check
-	@cargo fmt --manifest-path wasm/examples/wasmtime/Cargo.toml --check
+	@cargo fmt $(EXAMPLES) --check
 	@echo '==> Clippy'
 	@cargo clippy $(DEV) --all-targets -- -D warnings
 
@@ -135,8 +138,10 @@ check-docs: doc ## rebuild the site and check its links, with the program and np
 	@built=$$(.ci/target) && PROGLOG_BIN="$${PROGLOG_BIN:-$$built/debug/proglog}" node packaging/site/build.js "$$built/doc"
 
 # Clippy runs within the build, so that wasmtime is not compiled once more for it.
-host-examples: component ## build the examples of hosts that are not ours, which www/test/hosts.test.js runs
-	@RUSTC_WORKSPACE_WRAPPER=clippy-driver cargo build --locked --manifest-path wasm/examples/wasmtime/Cargo.toml --target-dir "$$(.ci/target)"
+host-examples: BUILD = RUSTC_WORKSPACE_WRAPPER=clippy-driver cargo build --locked $(EXAMPLES_MANIFEST) --target-dir "$$(.ci/target)"
+host-examples: component ## build the examples of hosts and guests that are not ours, which hosts.test.js and own_wasm.test.js in www/test run
+	@$(BUILD) --workspace --exclude example-guest
+	@$(BUILD) --package example-guest --bins --examples --target wasm32-wasip1
 
 check-benchmarks: setup-rust ## check that the benchmarks, which are workspaces of their own, compile (ALL=1 adds the peers)
 	@exec .ci/check-benchmarks $(if $(ALL),all)
@@ -224,7 +229,7 @@ bench-server bench-nats bench-postgres: setup-rust
 COMMA := ,
 bench: CHOSEN = $(or $(subst $(COMMA), ,$(ROWS)),all)
 bench: BUILD = --release --no-default-features $(if $(filter all engine_%,$(CHOSEN)),--features wasm) \
-	$(if $(AGAINST),,$(if $(filter-out awaited engine_%,$(CHOSEN)),--features peers))
+	$(if $(AGAINST),,$(if $(filter-out awaited engine_%,$(CHOSEN))$(filter engine_random% engine_written%,$(CHOSEN)),--features peers))
 bench: export PROGLOG_THIS_PROCESSOR = 1
 bench: setup-rust ## compare the log with other logs and databases, and write a report to target/bench/library (ROWS=, SUBJECTS=, PAIRED=, QUICK=1, AGAINST=)
 	@echo '==> Benchmarks: built apart, for the peers are no part of a normal build'

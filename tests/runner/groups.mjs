@@ -28,7 +28,7 @@ export const GROUPS = {
     tools: ["chromium", "proxies", "openssl", "python", "nats", "postgres"],
     files: ["offline", "chat", "proxies", "checks", "users", "providers"],
   },
-  packaging: { tools: ["chromium", "ps", "python", "strace", "zip"], files: ["pack", "dist"], checks: ["host-examples"], afterChecks: ["hosts"] },
+  packaging: { tools: ["chromium", "ps", "python", "strace", "zip"], files: ["pack", "dist"], checks: ["host-examples"], afterChecks: ["hosts", "own_wasm"] },
   clusters: {
     tools: ["nats", "postgres", "proxies", "openssl"],
     programs: ["cluster", "proglog_nats", "proglog_postgres"],

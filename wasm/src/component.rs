@@ -185,7 +185,7 @@ impl Storage for LockedDirectory {
         }
         FsBackend::make_directory(path)?;
         self.0 = Some(bindings::lock(name).ok_or(proglog::Error::Locked { directory })?);
-        let files = FsBackend::open_existing(path)?;
+        let files = FsBackend::open_locked_by_host(path)?;
         match proglog::storage::Backend::limitations(&files).first() {
             Some(limitation) => Err(proglog::Error::InvalidArgument(limitation.to_string())),
             None => Ok(files),

@@ -23,7 +23,8 @@ pub trait Storage {
     fn open(&mut self, name: &str, read_only: bool) -> Result<Self::Backend>;
 }
 
-/// Keeps logs in directories. The name of a log is a path.
+/// Keeps logs in directories. The name of a log is a path. Under WASI, the host must lock a directory before it opens
+/// the log for writing.
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 #[derive(Debug, Default)]
 pub struct Directories;
@@ -36,7 +37,8 @@ impl Storage for Directories {
         if read_only {
             FsBackend::open_read_only(name)
         } else {
-            FsBackend::open(name)
+            FsBackend::make_directory(name.as_ref())?;
+            FsBackend::open_locked_by_host(name)
         }
     }
 }

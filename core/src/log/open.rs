@@ -38,6 +38,8 @@ impl Log<FsBackend> {
     /// [`Error::Locked`] if another writer has the directory open, [`Error::InvalidArgument`] for invalid options,
     /// [`Error::Io`], also if the log has a [newer format](crate::format::FORMAT_FILE). A damaged record does not keep
     /// the log from opening: only reading that record returns an error.
+    ///
+    /// Under WASI, which has no locks, always [`Error::InvalidArgument`]: see [`FsBackend::open_locked_by_host`].
     pub fn open(directory: impl AsRef<Path>, options: Options) -> Result<Self> {
         options.check()?;
         Self::open_files(FsBackend::open(directory)?, options)

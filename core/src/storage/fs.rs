@@ -41,9 +41,9 @@ static KEEPS_WORKING_DIRECTORY: std::sync::atomic::AtomicBool =
 
 /// A [`Backend`] that keeps a log's files in a directory of the file system.
 ///
-/// If it is open for writing, it holds the directory's [`DirectoryLock`]. Under WASI the host must take that lock. The
-/// directory is synced if the host allows that; otherwise the host must do that too, and [`Limitation::DirectorySync`]
-/// is reported. A forked child does not share that lock, and cannot write through the backend or its files.
+/// If it is open for writing, it holds the directory's [`DirectoryLock`]. A forked child does not share that lock,
+/// and cannot write through the backend or its files. Under WASI the host must take the lock: see
+/// [`FsBackend::open_locked_by_host`].
 ///
 /// On Unix, new files get the owner, group and mode of the log's existing files, as far as the process may set them. So
 /// a service can still use its log after root has worked on it. [`Backend::limitations`] lists what the file system
@@ -80,7 +80,7 @@ pub struct FsBackend {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FileAccess {
     /// Stores and indexes are mapped into memory. The log uses [`FileAccess::Calls`] where that is impossible, on a
-    /// shared file system (NFS, SMB, 9p, FUSE), and once the logs of this process have mapped 40,000 files or a quarter of
+    /// shared file system (NFS, SMB, 9p, FUSE), and once the logs of this process have 40,000 maps or a quarter of
     /// its address space.
     ///
     /// # The risk of mapped files
@@ -116,11 +116,54 @@ impl FsBackend {
     /// # Errors
     ///
     /// [`Error::Locked`] if another writer has the directory open, [`Error::Io`] if it cannot be created or locked, is
-    /// an unfinished copy, or has a newer format.
+    /// an unfinished copy, or has a newer format. Under WASI, always [`Error::InvalidArgument`]: use
+    /// [`FsBackend::open_locked_by_host`].
     pub fn open(directory: impl AsRef<Path>) -> Result<Self> {
         let directory = directory.as_ref();
+        // Under WASI the lock is refused, which must leave no directory behind.
+        #[cfg(not(target_os = "wasi"))]
         Self::make_directory(directory)?;
         Self::open_existing(directory)
+    }
+
+    /// Opens an existing directory for writing in a WASI program whose host has locked it.
+    ///
+    /// WASI has no locks, and two writers destroy each other's records. So this is the only way to write to a directory
+    /// under WASI. By calling it, you state that the host holds the directory's [`DirectoryLock`] until the log is
+    /// closed. A Rust host can hold the result of [`FsBackend::open`] for that. Pass the backend to
+    /// [`Log::open_files`](crate::Log::open_files) or [`Log::repair_on`](crate::Log::repair_on).
+    ///
+    /// The host must also let `fd_sync` sync the directory, which wasmtime does not by default. Otherwise a power cut
+    /// can remove new files, and [`Limitation::DirectorySync`] is reported.
+    ///
+    /// On other systems, this takes the lock itself, so the same code also runs without a host.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Io`] if the directory is missing. [`Error::Locked`] if this program already has it open for writing.
+    /// On other systems, also those of [`FsBackend::open`].
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// # let directory = directory.path();
+    /// use proglog::{Log, Options, storage::FsBackend};
+    /// let log = Log::open_files(FsBackend::open_locked_by_host(directory)?, Options::new())?;
+    /// log.append("hello")?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn open_locked_by_host(directory: impl AsRef<Path>) -> Result<Self> {
+        let directory = directory.as_ref();
+        #[cfg(not(target_os = "wasi"))]
+        return Self::open_existing(directory);
+        #[cfg(target_os = "wasi")]
+        {
+            let lock = DirectoryLock::held_by_host(directory)?;
+            let opened = fs::metadata(directory)
+                .and_then(|_| Self::new(directory, PREPARE_BYTES, Some(lock)));
+            Ok(opened.map_err(|e| Error::io("open directory", show(directory), e))?)
+        }
     }
 
     internal! {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use proglog_harness::{Server, piped};
 use tempfile::tempdir;
 
-use crate::program::{printed, run, serve, stderr};
+use crate::program::{printed, proglog, run, serve, stderr};
 
 /// The limits are in KiB. The first is that of a Raspberry Pi, where 128 sandboxes could reserve their 4 GiB.
 #[test]
@@ -30,6 +30,15 @@ fn a_server_works_in_little_address_space() {
         server.ok("POST /v1/stream/139", &format!("{:?}", "x".repeat(8 << 20)));
         assert!(server.ok("GET /v1/stream/138", "") == message);
     }
+}
+
+/// wasmtime's own messages recommend this variable. It is the only one that changes a setting of its engines.
+#[test]
+fn the_wasm_engine_starts_whatever_wasmtime_is_told_about_backtraces() {
+    let directory = tempdir().unwrap();
+    let mut append = proglog("wasm", "append", &[&directory.path()]);
+    append.env("WASMTIME_BACKTRACE_DETAILS", "1");
+    assert_eq!(printed(append, b"paid\n"), b"0\n");
 }
 
 /// A service with `MemoryDenyWriteExecute=yes` has this restriction.

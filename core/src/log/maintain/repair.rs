@@ -145,7 +145,7 @@ impl Log<FsBackend> {
     /// # Errors
     ///
     /// [`Error::InvalidArgument`] when the directory has no log; [`Error::Locked`] when another writer has it open;
-    /// [`Error::Io`].
+    /// [`Error::Io`]. Under WASI, use [`Log::repair_on`] with [`FsBackend::open_locked_by_host`] instead.
     ///
     /// # Example
     ///

@@ -15,7 +15,8 @@ use crate::{Error, Result, storage::fs::show, sync::process::OwningProcess};
 /// lock a directory, so it locks only the file.
 ///
 /// [`FsBackend::open`](super::FsBackend::open) takes this lock itself. Only a program that writes to the directory in
-/// another way needs to take it, such as the host of a wasm module.
+/// another way needs to take it, such as the host of a wasm module. Under WASI it cannot be taken: see
+/// [`FsBackend::open_locked_by_host`](super::FsBackend::open_locked_by_host).
 #[derive(Debug)]
 pub struct DirectoryLock {
     lock: Lock,
@@ -53,14 +54,23 @@ impl DirectoryLock {
         }
     }
 
-    /// Keeps out other writers in this instance. WASI has no locks, so the host must keep out all others.
+    /// Fails, because WASI has no locks.
     ///
     /// # Errors
     ///
-    /// [`Error::Locked`] if this instance has the directory open for writing.
+    /// Always [`Error::InvalidArgument`].
     #[cfg(target_os = "wasi")]
     pub fn acquire(directory: impl AsRef<Path>) -> Result<Self> {
-        let directory = directory.as_ref();
+        Err(Error::InvalidArgument(format!(
+            "cannot lock {} for writing, because WASI has no locks; let the host lock the directory, and open it \
+             with FsBackend::open_locked_by_host, or open the log read-only",
+            show(directory.as_ref())
+        )))
+    }
+
+    /// Keeps out other writers in this instance, while the host keeps out all others.
+    #[cfg(target_os = "wasi")]
+    pub(super) fn held_by_host(directory: &Path) -> Result<Self> {
         let lock = Lock::take(directory).ok_or_else(|| Error::Locked {
             directory: show(directory),
         })?;
