@@ -303,6 +303,33 @@ impl Deref for BoxedError {
     }
 }
 
+/// An error of WASI, whose message leaves out its number.
+#[cfg(target_os = "wasi")]
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
+struct WasiError {
+    text: String,
+    #[cfg_attr(
+        not(feature = "internals"),
+        expect(dead_code, reason = "only the module asks")
+    )]
+    number: Option<i32>,
+}
+
+/// Returns the operating system's number for the source of an [`Error::Io`]. Under WASI, that is WASI's number.
+#[cfg(feature = "internals")]
+#[must_use]
+pub fn os_error_of(source: &io::Error) -> Option<i32> {
+    #[cfg(target_os = "wasi")]
+    if let Some(error) = source
+        .get_ref()
+        .and_then(|it| it.downcast_ref::<WasiError>())
+    {
+        return error.number;
+    }
+    source.raw_os_error()
+}
+
 impl Error {
     #[cold]
     pub(crate) fn invalid(message: String) -> BoxedError {
@@ -346,7 +373,8 @@ impl Error {
                     Some(number) if number == quota => io::ErrorKind::QuotaExceeded,
                     _ => source.kind(),
                 };
-                io::Error::new(kind, text)
+                let (text, number) = (text.to_owned(), source.raw_os_error());
+                io::Error::new(kind, WasiError { text, number })
             }
             None => source,
         };

@@ -223,7 +223,7 @@ impl<F: BackendFile> Index<F> {
             return self.recent.get(recent);
         }
         let mut entry = [0; ENTRY];
-        self.views()?.copy_to(&mut entry, bytes_in_memory(n))?;
+        (self.views()?.random()).copy_to(&mut entry, bytes_in_memory(n))?;
         let (relative, position) = decode_entry(entry);
         (u64::from(relative) == n).then_some(position)
     }

@@ -97,7 +97,8 @@
 //!   soon as its record can be read. A subscription slows down appends only while it waits. With the feature `stream`,
 //!   a subscription can be turned into a stream for async code, which works with any runtime.
 //! * **One writer.** If a log is already open for writing, opening it again returns [`Error::Locked`].
-//!   [`Log::open_read_only`] works while a writer has the log open, and shows the records that it has synced.
+//!   [`Log::open_read_only`] works while a writer has the log open, and shows the records that it has synced. A WASI
+//!   program can write only if [its host holds the lock](storage::FsBackend::open_locked_by_host).
 //! * **No panic and no hang**, whatever bytes are in the directory. Memory use is limited to the largest record or
 //!   batch, plus 8 bytes per record for each segment whose index is not yet in its file. Where files are not
 //!   mapped, reads of single records also cache positions: about 4 bytes per record, and at most 512 KiB for each
@@ -169,6 +170,7 @@ pub mod testing {
 #[cfg(feature = "internals")]
 #[doc(hidden)]
 pub mod embed {
+    pub use crate::error::os_error_of;
     /// The checks that keep a wasm module from trapping for lack of memory.
     pub mod memory {
         pub use crate::memory::{OutOfMemory, require, require_lasting, reserve};

@@ -52,7 +52,7 @@ pub struct Session<S: Storage> {
     retention: Retention,
     buffers: Buffers,
     result: Held,
-    /// The memory of the last `read_batch`, reused by the next one.
+    /// The memory of the last `read` or `read_batch`, reused by the next one.
     block: Vec<u8>,
     last_failure: Option<Box<Failure>>,
     last_conflict: [u8; 16],
@@ -381,7 +381,14 @@ impl<S: Storage> Session<S> {
     ///
     /// An argument is invalid, or the log returns an error.
     pub fn read(&mut self, handle: i32, offset: i64) -> Result<&[u8], Box<Failure>> {
-        let record = log(&self.logs, handle)?.read(offset_arg(offset)?)?;
+        let (log, offset) = (log(&self.logs, handle)?, offset_arg(offset)?);
+        // A browser's reads take far longer than an allocation, so its module leaves this code out.
+        if cfg!(target_os = "wasi")
+            && let Some(bytes) = log.try_read_into(offset, &mut self.block)
+        {
+            return Ok(&self.block[..bytes]);
+        }
+        let record = log.read(offset)?;
         Ok(self.hold(Held::Record(record)))
     }
 

@@ -29,6 +29,19 @@ impl<B: Backend> Log<B> {
         Ok(self.shared.reader.read(offset)?)
     }
 
+    /// Reads a record's frame into `buffer`, which saves an allocation, and returns its size. `None` leaves the record to
+    /// [`Log::read`], which also reports errors. Only the wasm module uses this.
+    #[cfg(feature = "internals")]
+    #[doc(hidden)]
+    #[inline]
+    pub fn try_read_into(&self, offset: Offset, buffer: &mut Vec<u8>) -> Option<usize> {
+        self.shared.status.check_owner().ok()?;
+        let list = self.shared.segments.list();
+        let files = list.entry_of(offset)?.files();
+        let segment = files.as_ref().filter(|it| offset < it.next_offset())?;
+        segment.try_read_into(offset, buffer)
+    }
+
     /// Reads several consecutive records at once, starting at `from`. Returns as many records as fit into `bytes_max`
     /// bytes, counting their whole frames, but at least one. The batch ends early before a damaged record and at the
     /// end of a segment. It is empty only if there are no records at `from` or after it. Offsets in a [gap](Gap) are

@@ -116,6 +116,10 @@ impl<B: Backend> Log<B> {
         let mut scan = self.scan_from_time(timestamp_ms)?;
         scan.has_start = false;
         let from = scan.next;
+        // The scan would read far ahead.
+        if self.read(from).is_ok() {
+            return Ok(from);
+        }
         match scan.next() {
             Some(Ok(record)) => Ok(record.offset()),
             Some(Err(Error::Corrupt { offset, .. })) => Ok(offset),

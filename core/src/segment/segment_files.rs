@@ -140,6 +140,24 @@ impl<F: BackendFile> SegmentFiles<F> {
         }
     }
 
+    /// Reads the frame of a published record into `buffer`, and returns its size. Returns `None` unless the record is
+    /// intact and small, and the index says where it ends.
+    #[cfg(feature = "internals")]
+    #[inline]
+    pub(crate) fn try_read_into(&self, offset: Offset, buffer: &mut Vec<u8>) -> Option<usize> {
+        const BYTES_MAX: usize = 16 << 10;
+        let (index, n) = (&self.index, offset.since(self.base));
+        let (position, end) = match index.position_in_memory(n) {
+            Some(position) => (position, index.position_in_memory(n + 1)),
+            None => {
+                (index.cached_positions(n).ok()?).or_else(|| index.stored_positions(n).ok()?)?
+            }
+        };
+        let bytes = usize::try_from(end?.checked_sub(position)?).ok();
+        let read = (self.store).read_into(position, bytes.filter(|&it| it <= BYTES_MAX)?, buffer);
+        Some(self.layout_in(&buffer[..read.ok()?], offset)?.1)
+    }
+
     /// Reads a record whose position is not in memory.
     #[inline(never)]
     fn read_by_index_file(&self, offset: Offset) -> Result<Record, BoxedError> {
@@ -429,9 +447,14 @@ impl<F: BackendFile> SegmentFiles<F> {
         end: Option<u64>,
         room: u64,
     ) -> Result<Bytes, BoxedError> {
+        const PAGED_BYTES_MAX: usize = 16 << 10;
         let all = usize::try_from(room).unwrap_or(usize::MAX);
         if let Some(mut found) = self.store.in_memory(position, all) {
             match frame_bytes(&found, room) {
+                // The disk reads a large frame faster if the kernel reads ahead.
+                Some(bytes) if cfg!(unix) && bytes > PAGED_BYTES_MAX => {
+                    return self.store.read_exact(position, bytes);
+                }
                 Some(bytes) if bytes <= found.len() => {
                     found.truncate(bytes);
                     prefetch::start_of(&found);

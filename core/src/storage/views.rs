@@ -23,6 +23,9 @@ const VIEWS: usize = 1;
 pub struct Views {
     region: Arc<Region>,
     views: [OnceLock<Box<View>>; VIEWS],
+    /// A second map of the file, for which the kernel does not read ahead.
+    #[cfg(unix)]
+    random: Option<Box<Self>>,
 }
 
 /// Cached prefixes of the memory, so that a read need not allocate.
@@ -62,7 +65,40 @@ impl Views {
         Self {
             region,
             views: [const { OnceLock::new() }; VIEWS],
+            #[cfg(unix)]
+            random: None,
         }
+    }
+
+    #[cfg(unix)]
+    pub(crate) fn with_random(mut self, random: Option<Self>) -> Self {
+        self.random = random.map(Box::new);
+        self
+    }
+
+    /// Returns the same bytes for reads that should fetch only their own pages from the disk.
+    #[inline]
+    pub(crate) fn random(&self) -> &Self {
+        #[cfg(unix)]
+        if let Some(random) = &self.random {
+            return random;
+        }
+        self
+    }
+
+    /// Returns the views for a single record at index `at`. The kernel reads ahead only if this thread's last record
+    /// lay nearby.
+    #[inline]
+    pub(crate) fn for_record_at(&self, at: usize) -> &Self {
+        const NEAR_BYTES: usize = 32 << 10;
+        crate::sync::thread_local! {
+            static LAST: Cell<usize> = const { Cell::new(0) };
+        }
+        let is_far = cfg!(unix) && {
+            let address = self.region.address().wrapping_add(at);
+            LAST.with(|last| last.replace(address)).abs_diff(address) > NEAR_BYTES
+        };
+        if is_far { self.random() } else { self }
     }
 
     /// Returns the length of the memory in bytes.

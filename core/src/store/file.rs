@@ -320,15 +320,26 @@ impl<F: BackendFile> StoreFile<F> {
     }
 
     /// Returns some of the `bytes` bytes from `position` on, usually up to the end of a frame. Returns `None` if the
-    /// first byte is not in memory.
+    /// first byte is not in memory. Uncached bytes may be fetched page by page, so use only a few.
     #[inline]
     pub(crate) fn in_memory(&self, position: u64, bytes: usize) -> Option<Bytes> {
-        self.slice(position, bytes, 1)
+        self.slice_of(position, bytes, 1, true)
     }
 
     /// Like [`StoreFile::in_memory`], but returns at least `bytes_min` bytes if that many are contiguous in memory.
     #[inline]
     fn slice(&self, position: u64, bytes: usize, bytes_min: usize) -> Option<Bytes> {
+        self.slice_of(position, bytes, bytes_min, false)
+    }
+
+    #[inline]
+    fn slice_of(
+        &self,
+        position: u64,
+        bytes: usize,
+        bytes_min: usize,
+        is_single: bool,
+    ) -> Option<Bytes> {
         let index = |position| usize::try_from(position).unwrap_or(usize::MAX);
         let slice = |views: &Views, at: usize, final_to: usize| {
             let room = final_to.checked_sub(at).filter(|&room| room > 0)?;
@@ -350,6 +361,11 @@ impl<F: BackendFile> StoreFile<F> {
         if self.is_recovering.load(Relaxed) {
             return views.slice_uncached(at..at.saturating_add(bytes).min(index(self.len())));
         }
+        let views = if is_single {
+            views.for_record_at(at)
+        } else {
+            views
+        };
         slice(views, at, index(self.final_to.load(Acquire)))
     }
 

@@ -41,15 +41,21 @@ macro_rules! guest {
     }};
 }
 
+#[cfg(target_os = "linux")]
+mod alone;
 mod concurrent;
 mod damage;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod disk;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod group_commit;
+#[cfg(target_os = "linux")]
+mod idle;
 mod long_work;
 mod losses;
 mod maintenance;
+#[cfg(target_os = "linux")]
+mod mapped;
 mod memory;
 mod options;
 mod outages;
@@ -57,6 +63,8 @@ mod outages;
 #[cfg(unix)]
 mod read_pool;
 mod readers;
+#[cfg(target_os = "linux")]
+mod signals;
 mod skipping;
 mod threads;
 mod visits;

@@ -4,9 +4,18 @@
 //! functions; this file selects them, and limits the memory that they allocate. Syncs and simple positioned reads and
 //! writes bypass wasi-common.
 
+#[cfg(target_os = "linux")]
+#[allow(unsafe_code, reason = "handles a signal; each block says why it holds")]
+mod bus_error;
 mod directory;
 mod file;
 mod files;
+#[cfg(target_os = "linux")]
+#[allow(
+    unsafe_code,
+    reason = "uses mapped files; each block says why it holds"
+)]
+mod mapped;
 mod memory;
 mod stderr;
 mod system;
@@ -152,7 +161,7 @@ pub(crate) fn add_to_linker(linker: &mut Linker<State>) -> anyhow::Result<()> {
     linker.func_wrap("wasi_snapshot_preview1", "fd_datasync", fd_sync)?;
     link!(linker, fd_fdstat_get(fd: i32, stat: i32));
     link!(linker, fd_filestat_get(fd: i32, stat: i32));
-    link!(linker, fd_filestat_set_size(fd: i32, size: i64));
+    linker.func_wrap("wasi_snapshot_preview1", "fd_filestat_set_size", set_size)?;
     link_transfer!(linker, fd_pread, read);
     link!(linker, fd_prestat_dir_name(fd: i32, path: i32, len: i32));
     link!(linker, fd_prestat_get(fd: i32, stat: i32));
@@ -230,6 +239,11 @@ fn fd_close(mut caller: Caller<'_, State>, fd: i32) -> anyhow::Result<i32> {
         *open_files = open_files.saturating_sub(1);
     }
     Ok(errno)
+}
+
+fn set_size(mut caller: Caller<'_, State>, fd: i32, size: i64) -> anyhow::Result<i32> {
+    caller.data_mut().files.resized(fd);
+    call!(caller, fd_filestat_set_size(fd, size))
 }
 
 fn fd_sync(mut caller: Caller<'_, State>, fd: i32) -> anyhow::Result<i32> {

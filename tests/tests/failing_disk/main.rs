@@ -15,6 +15,8 @@ mod life;
 #[cfg(target_os = "linux")]
 mod machine;
 #[cfg(target_os = "linux")]
+mod mapped;
+#[cfg(target_os = "linux")]
 mod process;
 #[cfg(target_os = "linux")]
 mod search;
@@ -64,6 +66,8 @@ fn trials(may_mount: bool) -> Vec<libtest_mimic::Trial> {
                     "a_failure_in_the_background_is_reported",
                     search::of_steady_load,
                 );
+                add("a_mapped_read_survives_a_bad_sector", mapped::read);
+                add("mapped_writes_report_failures", mapped::write);
             }
             add(
                 "recovery_copies_only_after_a_failed_write",

@@ -24,17 +24,33 @@ mod sandboxed {
     pub(super) mod transcript;
 }
 
-#[test]
-fn random_calls_have_the_same_results_and_errors() {
+type Transcript = fn(&mut fastrand::Rng) -> Vec<String>;
+
+fn assert_same(native: Transcript, sandboxed: Transcript) {
     seeds::for_each("IMPORTS", 12, |rng| {
-        let expected = native::transcript::of_random_calls(&mut rng.clone());
-        let found = sandboxed::transcript::of_random_calls(rng);
+        let (expected, found) = (native(&mut rng.clone()), sandboxed(rng));
         for (step, (expected, found)) in expected.iter().zip(&found).enumerate() {
             println!("{step}: {expected}");
             assert_eq!(found, expected);
         }
         assert_eq!(found.len(), expected.len());
     });
+}
+
+#[test]
+fn random_calls_have_the_same_results_and_errors() {
+    assert_same(
+        native::transcript::of_random_calls,
+        sandboxed::transcript::of_random_calls,
+    );
+}
+
+#[test]
+fn retention_keeps_the_same_segments() {
+    assert_same(
+        native::transcript::of_retention,
+        sandboxed::transcript::of_retention,
+    );
 }
 
 /// The module has its own code for the checksum, whose steps depend on the length.

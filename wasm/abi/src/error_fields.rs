@@ -88,7 +88,7 @@ impl ErrorFields {
             file,
             kind: format!("{:?}", source.kind()),
             message: source.to_string(),
-            os_error: source.raw_os_error(),
+            os_error: proglog::embed::os_error_of(source),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The checksum of a frame: XXH3 with 64 bits, the default secret and no seed.
 //!
-//! The WASI module has its own code for long inputs, which is faster than the library's under wasmtime. There,
+//! The WASI module has its own code for most sizes, which is faster than the library's under wasmtime. There,
 //! every loop checks the time limit and spills its registers, and a 128-bit product is a function call.
 //! The algorithm is specified at <https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md>.
 
@@ -37,8 +37,70 @@ mod simd {
     pub(in super::super) fn checksum(bytes: &[u8]) -> u64 {
         match bytes.last_chunk() {
             Some(last) if bytes.len() > SHORT_BYTES_MAX => of_long_input(bytes, last),
+            _ if (17..=128).contains(&bytes.len()) => of_short_input(bytes),
+            _ if bytes.len() > 128 => of_medium_input(bytes),
             _ => xxh3_64(bytes),
         }
+    }
+
+    /// For 17 to 128 bytes, which are mixed in pairs from both ends.
+    fn of_short_input(bytes: &[u8]) -> u64 {
+        let mut sum = u64x2_splat(0);
+        macro_rules! mix_each {
+            ($($n:literal)*) => {$(
+                if bytes.len() > 32 * $n {
+                    let back = bytes.len() - 16 * ($n + 1);
+                    sum = u64x2_add(sum, mix::<{ 32 * $n }>(vector(bytes, 16 * $n), vector(bytes, back)));
+                }
+            )*};
+        }
+        mix_each!(0 1 2 3);
+        avalanche(start_of(bytes), sum)
+    }
+
+    /// For 129 to 240 bytes.
+    fn of_medium_input(bytes: &[u8]) -> u64 {
+        let keyed = |at: usize, key: usize| v128_xor(vector(bytes, at), vector(&SECRET, key));
+        let pair = |at: usize, key: usize| fold_products(keyed(at, key), keyed(at + 16, key + 16));
+        let first = u64x2_add(
+            u64x2_add(pair(0, 0), pair(32, 32)),
+            u64x2_add(pair(64, 64), pair(96, 96)),
+        );
+        // A vector of zeros adds nothing.
+        let later = |n: usize| match bytes.len() >= 128 + 16 * (n + 1) {
+            true => keyed(128 + 16 * n, 3 + 16 * n),
+            false => u64x2_splat(0),
+        };
+        let mut sum = fold_products(keyed(bytes.len() - 16, 119), later(0));
+        macro_rules! add_each {
+            ($($n:literal)*) => {$(
+                if bytes.len() >= 128 + 16 * ($n + 1) {
+                    sum = u64x2_add(sum, fold_products(later($n), later($n + 1)));
+                }
+            )*};
+        }
+        add_each!(1 3 5);
+        avalanche(avalanche(start_of(bytes), first), sum)
+    }
+
+    #[inline(always)]
+    fn mix<const AT: usize>(a: v128, b: v128) -> v128 {
+        let [key_a, key_b, ..] = secret::<AT>();
+        fold_products(v128_xor(a, key_a), v128_xor(b, key_b))
+    }
+
+    #[inline(always)]
+    fn start_of(bytes: &[u8]) -> u64 {
+        (bytes.len() as u64).wrapping_mul(PRIME64_1)
+    }
+
+    /// Adds both lanes of `products` to `hash`, and mixes its bits.
+    #[inline(always)]
+    fn avalanche(mut hash: u64, products: v128) -> u64 {
+        hash = hash.wrapping_add(u64x2_extract_lane::<0>(products));
+        hash = hash.wrapping_add(u64x2_extract_lane::<1>(products));
+        hash = (hash ^ (hash >> 37)).wrapping_mul(0x1656_6791_9e37_79f9);
+        hash ^ (hash >> 32)
     }
 
     fn of_long_input(bytes: &[u8], last_stripe: &[u8; STRIPE_BYTES]) -> u64 {
@@ -46,23 +108,22 @@ mod simd {
         let (blocks, rest) = stripes.as_chunks::<BLOCK_STRIPES>();
         let mut lanes = FIRST_LANES;
         for block in blocks {
-            lanes = after_block(lanes, block);
+            // With a known length there is no branch between the stripes, and Cranelift spills them all.
+            lanes = after_block(lanes, std::hint::black_box(block));
         }
         lanes = accumulate_block(lanes, rest);
         lanes = accumulate(lanes, last_stripe, secret::<121>());
 
         let [a, b, c, d] = xor(lanes, secret::<11>());
-        let products = u64x2_add(fold_products(a, b), fold_products(c, d));
-        let mut hash = (bytes.len() as u64).wrapping_mul(PRIME64_1);
-        hash = hash.wrapping_add(u64x2_extract_lane::<0>(products));
-        hash = hash.wrapping_add(u64x2_extract_lane::<1>(products));
-        hash = (hash ^ (hash >> 37)).wrapping_mul(0x1656_6791_9e37_79f9);
-        hash ^ (hash >> 32)
+        avalanche(
+            start_of(bytes),
+            u64x2_add(fold_products(a, b), fold_products(c, d)),
+        )
     }
 
     // Not inlined, or the compiler would copy the whole secret to the stack before the loop.
     #[inline(never)]
-    fn after_block(lanes: Lanes, block: &[[u8; STRIPE_BYTES]; BLOCK_STRIPES]) -> Lanes {
+    fn after_block(lanes: Lanes, block: &[[u8; STRIPE_BYTES]]) -> Lanes {
         scramble(accumulate_block(lanes, block))
     }
 
@@ -150,19 +211,19 @@ mod simd {
 
     #[inline(always)]
     const fn load(bytes: &[u8; STRIPE_BYTES]) -> Lanes {
-        const fn vector(words: &[[u8; 8]], at: usize) -> v128 {
-            u64x2(
-                u64::from_le_bytes(words[at]),
-                u64::from_le_bytes(words[at + 1]),
-            )
-        }
-        let words = bytes.as_chunks().0;
         [
-            vector(words, 0),
-            vector(words, 2),
-            vector(words, 4),
-            vector(words, 6),
+            vector(bytes, 0),
+            vector(bytes, 16),
+            vector(bytes, 32),
+            vector(bytes, 48),
         ]
+    }
+
+    /// Returns the 16 bytes that begin at `at`.
+    #[inline(always)]
+    const fn vector(bytes: &[u8], at: usize) -> v128 {
+        let words = bytes.split_at(at).1.split_at(16).0.as_chunks().0;
+        u64x2(u64::from_le_bytes(words[0]), u64::from_le_bytes(words[1]))
     }
 
     #[inline(always)]

@@ -77,6 +77,11 @@ impl Region {
     }
 
     #[inline]
+    pub(crate) fn address(&self) -> usize {
+        self.start.addr()
+    }
+
+    #[inline]
     pub(crate) fn capacity(&self) -> usize {
         self.capacity
     }

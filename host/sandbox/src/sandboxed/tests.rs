@@ -1,6 +1,12 @@
 //! Tests a module that fails. `tests/tests/suites/either_import/` has what the native log does too.
 
-use std::{sync::Barrier, thread, time::Duration};
+use std::{
+    pin::pin,
+    sync::Barrier,
+    task::{Context, Poll, Waker},
+    thread,
+    time::Duration,
+};
 
 use proglog_engine::lock;
 use tempfile::tempdir;
@@ -154,11 +160,47 @@ fn a_record_above_the_memory_limit_is_refused_without_a_loss() -> Result<()> {
             ..
         }
     ));
-    assert_eq!(log.append("b")?, Offset(1));
+    // An awaited append gets the same error, which does not fail the next one.
+    let awaited = [log.append_async(&vec![0; 17 << 20]), log.append_async("b")];
+    log.sync()?;
+    let mut context = Context::from_waker(Waker::noop());
+    let results = awaited.map(|it| pin!(it).poll(&mut context));
+    assert!(
+        matches!(
+            results,
+            [
+                Poll::Ready(Err(Error::TooLarge { .. })),
+                Poll::Ready(Ok(Offset(1)))
+            ]
+        ),
+        "{results:?}"
+    );
     log.close()?;
     limits.memory_bytes_max = 1 << 20;
     let refused = Log::open_with_limits(&directory, Options::new(), limits);
     assert!(matches!(refused, Err(Error::InvalidArgument(_))));
+    Ok(())
+}
+
+#[cfg(unix)]
+#[test]
+fn an_error_from_the_module_has_the_number_of_the_operating_system() -> Result<()> {
+    let directory = tempdir().unwrap();
+    let options = Options::new().segment_bytes_max(1);
+    let log = Log::open(&directory, options.clone())?;
+    log.append("a")?;
+    log.append("b")?;
+    log.close()?;
+    let log = Log::open(&directory, options)?;
+    std::fs::remove_file(directory.path().join("0.store")).unwrap();
+    let Err(Error::Io { source, .. }) = log.read(Offset(0)) else {
+        panic!("the read did not fail");
+    };
+    assert_eq!(
+        source.raw_os_error(),
+        Some(rustix::io::Errno::NOENT.raw_os_error()),
+        "{source:?}"
+    );
     Ok(())
 }
 

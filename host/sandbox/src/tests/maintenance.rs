@@ -192,6 +192,27 @@ fn retention_is_enforced_when_a_segment_is_full() {
 }
 
 #[test]
+fn the_append_that_begins_a_segment_does_not_open_the_older_ones_again() {
+    let directory = directory();
+    let small = Options::new().durability(Durability::Buffered);
+    let log = Log::open(&directory, small.clone().segment_bytes_max(1)).unwrap();
+    put(&log, &["x"; 200]);
+    log.close().unwrap();
+    // So small a limit also makes the segments smaller.
+    let log = writer(
+        &directory,
+        small.retention(Retention::new().bytes_max(1 << 20)),
+    );
+    let large = "x".repeat(130_000);
+    put(&log, &[&large, &large]);
+    let before = log.bytes_read().unwrap();
+    put(&log, &[&large, &large]);
+    let read = log.bytes_read().unwrap() - before;
+    assert!(read < 200, "{read} bytes");
+    assert_eq!(log.segments().unwrap().len(), 203);
+}
+
+#[test]
 fn time_passes_where_nothing_is_appended() {
     let age_max = Duration::from_millis(100);
     let options = Options::new()

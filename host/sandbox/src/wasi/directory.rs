@@ -326,6 +326,7 @@ impl WasiDir for GuestDir {
             file: Arc::clone(&file),
             store_base: base_in_name(path, STORE_SUFFIX),
             write_back: WriteBack::default(),
+            mapped: system::Mapped::default(),
             reads: read,
             writes: write,
             is_revoked: Arc::clone(&is_revoked),

@@ -22,7 +22,7 @@ use proglog_abi::Span;
 use proglog_engine::lock;
 use wasi_common::{Error, snapshots::preview_1::types::Errno};
 
-use super::write_back::WriteBack;
+use super::{system::Mapped, write_back::WriteBack};
 
 /// A file that the guest has open, and the operations that are allowed on it.
 pub(crate) struct OpenFile {
@@ -30,12 +30,20 @@ pub(crate) struct OpenFile {
     /// The base offset of its segment, if the file is a store.
     pub(crate) store_base: Option<Offset>,
     pub(crate) write_back: WriteBack,
+    pub(crate) mapped: Mapped,
     pub(crate) reads: bool,
     pub(crate) writes: bool,
     /// See [`GuestDir::revoke`](super::directory::GuestDir::revoke).
     pub(crate) is_revoked: Arc<AtomicBool>,
     /// Counts the bytes read from all files of the guest.
     pub(crate) bytes_read: Arc<AtomicU64>,
+}
+
+impl OpenFile {
+    fn note_sync(&mut self) {
+        self.write_back = WriteBack::after_sync();
+        self.mapped.synced();
+    }
 }
 
 /// The guest's open files, keyed by file descriptor.
@@ -91,13 +99,24 @@ impl OpenFiles {
         self.files.remove(&fd);
     }
 
+    /// Drops the maps of a file whose length is about to change.
+    pub(crate) fn resized(&mut self, fd: i32) {
+        if let Some(file) = self.files.get_mut(&fd) {
+            file.mapped = Mapped::default();
+        }
+    }
+
     /// Handles `fd_pread` with a single iovec. Returns `None` if the request is invalid or has another form, leaving it
     /// to wasi-common.
-    pub(crate) fn read(&self, memory: &mut [u8], fd: i32, transfer: Transfer) -> Option<i32> {
-        let file = self.files.get(&fd).filter(|file| file.reads)?;
+    pub(crate) fn read(&mut self, memory: &mut [u8], fd: i32, transfer: Transfer) -> Option<i32> {
+        let file = self.files.get_mut(&fd).filter(|file| file.reads)?;
         let (part, done) = transfer.ranges(memory)?;
         let position = transfer.at.cast_unsigned();
-        let read = file.file.read_at(&mut memory[part], position);
+        let buffer = &mut memory[part];
+        let read = match file.mapped.read(file.file.as_file(), buffer, position) {
+            Some(()) => Ok(buffer.len()),
+            None => file.file.read_at(buffer, position),
+        };
         let bytes = read.as_ref().map_or(0, |&bytes| bytes as u64);
         file.bytes_read.fetch_add(bytes, Relaxed);
         Some(finish(memory, done, read))
@@ -109,7 +128,11 @@ impl OpenFiles {
         (file.writes && !file.is_revoked.load(Relaxed)).then_some(())?;
         let (part, done) = transfer.ranges(memory)?;
         let (bytes, position) = (part.len(), transfer.at.cast_unsigned());
-        let written = file.file.write_at(&memory[part], position);
+        let mapped = |_| (file.mapped).write(file.file.as_file(), &memory[part.clone()], position);
+        let written = match file.store_base.and_then(mapped) {
+            Some(()) => Ok(()),
+            None => file.file.write_at(&memory[part], position),
+        };
         if written.is_ok() {
             let end = position.saturating_add(bytes as u64);
             file.write_back.wrote(&file.file, position..end);
@@ -120,7 +143,7 @@ impl OpenFiles {
     /// Handles `fd_datasync` and `fd_sync`. Returns `None` if `fd` is not a known open file.
     pub(crate) fn sync(&mut self, fd: i32) -> Option<i32> {
         let file = self.files.get_mut(&fd)?;
-        file.write_back = WriteBack::after_sync();
+        file.note_sync();
         #[cfg(test)]
         self.guest_syncs.fetch_add(1, Relaxed);
         match *lock(&self.sync_errno) {
@@ -133,7 +156,7 @@ impl OpenFiles {
     pub(crate) fn store_sync(&mut self, base: Offset) -> Option<StoreSync> {
         let (_, newest) = self.stores.iter().rfind(|store| store.0 == base)?;
         let file = self.files.get_mut(newest)?;
-        file.write_back = WriteBack::after_sync();
+        file.note_sync();
         Some(StoreSync {
             file: Arc::clone(&file.file),
             errno: Arc::clone(&self.sync_errno),

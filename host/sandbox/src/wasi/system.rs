@@ -11,6 +11,27 @@ use proglog::{
 };
 use wasi_common::{file::Filestat, sync::Dir};
 
+#[cfg(target_os = "linux")]
+pub(crate) use super::mapped::Mapped;
+
+/// Maps nothing, because only on Linux is a fault in a map known to be survivable.
+#[cfg(not(target_os = "linux"))]
+#[derive(Default)]
+pub(crate) struct Mapped(());
+
+#[cfg(not(target_os = "linux"))]
+impl Mapped {
+    pub(super) fn read(&mut self, _: &std::fs::File, _: &mut [u8], _: u64) -> Option<()> {
+        None
+    }
+
+    pub(super) fn write(&mut self, _: &std::fs::File, _: &[u8], _: u64) -> Option<()> {
+        None
+    }
+
+    pub(super) fn synced(&mut self) {}
+}
+
 /// Whether a failed write is reported to each open file that syncs, and not only to the first.
 pub(crate) const TELLS_EACH_OPEN_FILE: bool = cfg!(target_os = "linux");
 

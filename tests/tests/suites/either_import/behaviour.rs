@@ -226,6 +226,28 @@ fn a_failed_sync_poisons_the_log_until_it_is_opened_again() -> Result<()> {
 }
 
 #[test]
+fn a_copy_that_gets_frames_keeps_its_size_limit() -> Result<()> {
+    const LIMIT: u64 = 64 << 10;
+    let (_source, source) = open(Options::new());
+    for _ in 0..200 {
+        source.append_batch_with([&[7; 1000]; 5], Durability::Buffered)?;
+    }
+    let (_copy, copy) = open(Options::new().retention(Retention::new().bytes_max(LIMIT)));
+    while copy.next_offset() < source.next_offset() {
+        copy.append_frames(source.read_batch(copy.next_offset(), 1 << 20)?)?;
+    }
+    let began = Instant::now();
+    while copy.segments().iter().map(|it| it.store_bytes).sum::<u64>() > 2 * LIMIT {
+        assert!(
+            began.elapsed() < Duration::from_secs(120),
+            "the copy stays too large"
+        );
+        thread::yield_now();
+    }
+    Ok(())
+}
+
+#[test]
 fn expired_records_go_without_a_call() -> Result<()> {
     static NOW_MS: AtomicU64 = AtomicU64::new(1_800_000_000_000);
     let options = Options::new()

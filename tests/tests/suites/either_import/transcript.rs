@@ -1,6 +1,13 @@
 //! Makes random calls, with good and bad arguments, and describes their results.
 
-use std::{fmt::Debug, fs, ops::Bound, path::Path, time::Duration};
+use std::{
+    fmt::Debug,
+    fs,
+    ops::Bound,
+    path::Path,
+    sync::atomic::{AtomicU64, Ordering::SeqCst},
+    time::Duration,
+};
 
 use fastrand::Rng;
 use futures_lite::future::block_on;
@@ -59,6 +66,59 @@ pub(crate) fn of_random_calls(rng: &mut Rng) -> Vec<String> {
     }
     let root = root.path().to_str().unwrap();
     lines.iter().map(|line| line.replace(root, "")).collect()
+}
+
+/// Appends to a log with its own retention, while the clock moves and at last jumps.
+pub(crate) fn of_retention(rng: &mut Rng) -> Vec<String> {
+    static CLOCK_MS: AtomicU64 = AtomicU64::new(0);
+    const MINUTE_MS: u64 = 60_000;
+    CLOCK_MS.store(NOW_MS, SeqCst);
+    let mut retention = Retention::new();
+    retention.bytes_max = [None, Some(3000), Some(20_000)][rng.usize(..3)];
+    // No record is ever near the limit, where the real time that has passed would decide after the jump.
+    retention.age_max = (rng.u8(..4) > 0).then(|| Duration::from_secs(60 * rng.u64(10..40) + 30));
+    let mut options = Options::new()
+        .retention(retention)
+        .durability(Durability::Written)
+        .clock(Clock::custom(|| CLOCK_MS.load(SeqCst)));
+    if rng.bool() {
+        options = options.segment_bytes_max(rng.u64(500..5000));
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let mut log = Log::open(&directory, options.clone()).unwrap();
+    let mut lines = Vec::new();
+    for step in 1..=STEPS / 2 {
+        let minutes = if step == STEPS / 2 {
+            5000
+        } else {
+            [0, 0, 1, 7][rng.usize(..4)]
+        };
+        CLOCK_MS.fetch_add(minutes * MINUTE_MS, SeqCst);
+        let value = vec![b'v'; rng.usize(..700)];
+        match rng.u8(..20) {
+            0 => {
+                log.close().unwrap();
+                log = Log::open(&directory, options.clone()).unwrap();
+            }
+            1 => log.skip_to(log.next_offset() + 3).unwrap(),
+            2..4 => _ = block_on(log.append_async(&value)).unwrap(),
+            4..7 => {
+                _ = log
+                    .append_batch_with([&value; 3], Durability::Synced)
+                    .unwrap()
+            }
+            7..10 => {}
+            _ => _ = log.append(&value).unwrap(),
+        }
+        // The native log enforces its retention in the background, so compare only what is left after a request.
+        // The first one may end by beginning a segment, which leaves the second one more to remove.
+        let [_, enforced] = [(); 2].map(|()| log.enforce_retention());
+        lines.push(describe(
+            "retention",
+            (enforced, log.clock_ahead().is_some(), log.segments()),
+        ));
+    }
+    lines
 }
 
 fn describe(name: &str, result: impl Debug) -> String {

@@ -2,7 +2,7 @@
 
 mod locality;
 mod lock;
-pub(crate) mod mapped;
+pub mod mapped;
 mod owner;
 mod standard_streams;
 mod sync;

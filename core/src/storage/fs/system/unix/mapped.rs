@@ -6,7 +6,7 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-use memmap2::{MmapOptions, MmapRaw};
+use memmap2::{Advice, MmapOptions, MmapRaw};
 
 use super::locality;
 use crate::storage::{Tail, Views, fs::system::AddressShare, tail::Region};
@@ -16,9 +16,14 @@ use crate::storage::{Tail, Views, fs::system::AddressShare, tail::Region};
 const MAPS_MAX: usize = 40_000;
 static MAPS: AtomicUsize = AtomicUsize::new(0);
 
-/// A part of a file in memory. It is counted in [`MAPS`].
-pub(crate) struct Map {
-    pub(crate) memory: MmapRaw,
+/// The kernel reads a file of up to this size in one go anyway.
+const SMALL_FILE_BYTES: u64 = 64 << 10;
+
+/// A part of a file in memory. It counts towards the limit on the maps of a process.
+#[derive(Debug)]
+pub struct Map {
+    /// The memory. Using it raises SIGBUS where the file has been shortened, or cannot be read.
+    pub memory: MmapRaw,
     _share: AddressShare,
 }
 
@@ -37,18 +42,33 @@ impl Drop for Map {
 
 /// Maps the first `bytes` bytes of the file for reading. This may be more than the file has.
 pub(crate) fn map(file: &File, bytes: u64) -> Option<Views> {
+    let views = |map: Map| {
+        let length = map.memory.len();
+        Views::of(Region::mapped(map, length).into())
+    };
+    let whole = views(map_to_read(file, bytes)?);
+    // A second map only saves disk reads, so leave most maps, and a small address space, to other files.
+    let is_spare = usize::BITS >= 64 && MAPS.load(Relaxed) < MAPS_MAX / 2;
+    let random = (bytes > SMALL_FILE_BYTES && is_spare).then(|| map_for_random_reads(file, bytes));
+    Some(whole.with_random(random.flatten().map(views)))
+}
+
+/// Maps the first `bytes` bytes of the file, so that a read fetches only its own pages from the disk. The kernel would
+/// otherwise read around them. Returns `None` if the file must be read by system calls.
+#[must_use]
+pub fn map_for_random_reads(file: &File, bytes: u64) -> Option<Map> {
+    map_to_read(file, bytes).filter(|map| map.memory.advise(Advice::Random).is_ok())
+}
+
+fn map_to_read(file: &File, bytes: u64) -> Option<Map> {
     let length = usize::try_from(bytes).ok().filter(|&length| length > 0)?;
     // If another machine removes a mapped file, reading it kills the process (SIGBUS).
     if MAPS.load(Relaxed) >= MAPS_MAX || !locality::is_local(file) || reads_need_space(file) {
         return None;
     }
     let share = AddressShare::take(bytes)?;
-    let memory = MmapOptions::new()
-        .len(length)
-        .map_raw_read_only(file)
-        .ok()?;
-    let region = Region::mapped(Map::new(memory, share), length);
-    Some(Views::of(region.into()))
+    let memory = MmapOptions::new().len(length).map_raw_read_only(file);
+    Some(Map::new(memory.ok()?, share))
 }
 
 /// Returns whether the file has a hole on tmpfs, which may also be below an overlay. Reading a hole through a map allocates
@@ -71,11 +91,24 @@ fn reads_need_space(_: &File) -> bool {
     false
 }
 
-/// Maps `bytes` bytes from `position` on for writing, and allocates their disk space first: a write to a mapped hole
-/// would kill the process (SIGBUS) if the disk is full. Returns `None` if the file system cannot guarantee the space,
-/// or the file may not be so long.
+/// Returns the memory of [`map_to_write`] as a tail.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 pub(crate) fn map_tail(file: &File, position: u64, bytes: usize) -> io::Result<Option<Tail>> {
+    Ok(map_to_write(file, position, bytes)?.map(|map| {
+        let filled = map.memory.len() - bytes;
+        Tail::mapped(map, filled, position)
+    }))
+}
+
+/// Maps `bytes` bytes from `position` on for writing, and allocates their disk space first: a write to a mapped hole
+/// would kill the process (SIGBUS) if the disk is full. The map may begin before `position`. Returns `None` if the
+/// file system cannot guarantee the space, or the file may not be so long.
+///
+/// # Errors
+///
+/// The space cannot be allocated. The file then has its old length.
+#[cfg(any(target_os = "linux", target_os = "android"))]
+pub fn map_to_write(file: &File, position: u64, bytes: usize) -> io::Result<Option<Map>> {
     if !keeps_allocated_space(file) {
         return Ok(None);
     }
@@ -100,8 +133,7 @@ pub(crate) fn map_tail(file: &File, position: u64, bytes: usize) -> io::Result<O
         return Err(e);
     }
     let memory = MmapOptions::new().offset(start).len(length).map_raw(file);
-    let map = memory.ok().map(|memory| Map::new(memory, share));
-    Ok(map.map(|map| Tail::mapped(map, length - bytes, position)))
+    Ok(memory.ok().map(|memory| Map::new(memory, share)))
 }
 
 /// Writes zeros to `from..end`. Faster overall than only allocating the blocks, because it leaves large pages in the
