@@ -49,6 +49,11 @@ pub trait Opener: Send + Sync {
     fn directory(&self) -> &Path;
     /// Opens the log. Must not create the directory, which may have been moved or unmounted.
     fn open(&self, mode: Mode, options: &Options) -> Result<Self::Log>;
+    /// Closes a log that [has trapped](OpenLog::has_trapped), although calls may still wait for a sync. Keeps its lock
+    /// on the directory for the next log that is opened for writing.
+    fn take_over(&self, _trapped: &Self::Log) {}
+    /// Releases the lock of [`Opener::take_over`], if no log has got it.
+    fn unlock(&self) {}
     /// Fails if the directory no longer contains a log. Opening such a directory would create an empty log.
     fn require_log(&self) -> Result<()> {
         directory::require_log(self.directory())
@@ -89,8 +94,6 @@ pub trait OpenLog: Send + Sync {
     fn has_trapped(&self) -> bool {
         false
     }
-    /// Unlocks the directory of a log that [has trapped](Self::has_trapped), although calls may still wait for a sync.
-    fn abandon(&self) {}
     fn close(self) -> Result<()>;
 }
 
@@ -237,6 +240,11 @@ impl<O: Opener> Reopening<O> {
         result.map_err(|e| self.recover_from(e))
     }
 
+    /// Reopens the log after a trap that no call has met, such as one of a timer.
+    pub fn notice_trap(&self) {
+        let _ = self.query(|_| Ok(()));
+    }
+
     /// Returns the current log, unless a call has reported that it failed.
     pub fn writable(&self) -> Result<Arc<O::Log>> {
         self.check_owner()?;
@@ -271,14 +279,18 @@ impl<O: Opener> Reopening<O> {
 
     /// Like [`Reopening::change`], for a call that removes all records at or above `from`. If it fails halfway, these
     /// records do not count as lost.
-    pub fn truncate(&self, from: Offset, call: impl FnOnce(&O::Log) -> Result<()>) -> Result<()> {
+    fn truncate(&self, from: Offset, call: impl FnOnce(&O::Log) -> Result<()>) -> Result<()> {
         self.change(|log| {
+            let _truncating = lock(&self.truncating);
             let kept = kept_by_cut(log, from)?;
             // A log hides the records before it removes any.
             let has_begun = || Ok::<_, Error>(log.next_offset()? <= log.lowest_offset()?.max(from));
-            call(log).inspect_err(|_| {
-                if log.has_trapped() || log.check_poisoned().is_err() && has_begun().unwrap_or(true)
-                {
+            call(log).inspect_err(|error| {
+                let may_have_cut = match log.has_trapped() {
+                    true => error.kind() == ErrorKind::Trapped,
+                    false => log.check_poisoned().is_err() && has_begun().unwrap_or(true),
+                };
+                if may_have_cut {
                     self.truncated_from.fetch_min(kept.0, SeqCst);
                 }
             })
@@ -323,6 +335,7 @@ impl<O: Opener> Reopening<O> {
         }
         // Reopen a failed log first, because reopening syncs records that were written but may not be durable.
         let reopened = self.reopen_now(lost_offsets);
+        self.opener.unlock();
         let closed = self.take().map_or(Ok(()), OpenLog::close);
         match reopened? {
             Recovered::Lost(lost) if lost_offsets == LostOffsets::Reuse => {
@@ -407,6 +420,9 @@ impl<O: Opener> Reopening<O> {
         if let Err(refusal) = self.reopen_if_trapped() {
             return error.with_advice(&format!("opening the log again failed: {refusal}"));
         }
+        if self.writable().is_err() {
+            return error;
+        }
         let lost = self.state().lost.clone();
         (lost.iter().map(describe_loss))
             .fold(error, |error, loss| error.with_advice(&loss))
@@ -468,9 +484,6 @@ impl<O: Opener> Reopening<O> {
         };
         let _read_only = self.replace(&mut state, log);
         state.poison = None;
-        if let (true, Recovered::Lost(lost)) = (poison.is_trap, &recovered) {
-            state.lost = Some(lost.clone());
-        }
         self.truncated_from.store(u64::MAX, SeqCst);
         let is_shorter = poison.acknowledged.is_some_and(|it| next < it.next);
         if is_shorter || matches!(recovered, Recovered::AnotherLog { .. }) {
@@ -489,6 +502,10 @@ impl<O: Opener> Reopening<O> {
         lost_offsets: LostOffsets,
     ) -> Result<(O::Log, Recovered, Offset)> {
         let opener = &self.opener;
+        if poison.is_trap {
+            // Wait until a truncation that has trapped is recorded.
+            drop(lock(&self.truncating));
+        }
         opener.require_log()?;
         let acknowledged = match &mut poison.acknowledged {
             Some(acknowledged) => acknowledged,
@@ -504,7 +521,7 @@ impl<O: Opener> Reopening<O> {
                     self.replace(&mut self.state_mut(), read_only)
                 };
                 if let Some(failed) = failed.filter(|_| poison.is_trap) {
-                    failed.abandon();
+                    opener.take_over(&failed);
                 }
                 none.insert(acknowledged)
             }
@@ -521,9 +538,13 @@ impl<O: Opener> Reopening<O> {
                 opened => break opened?,
             }
         };
-        // Read this only now: the failed log has released the directory, so all its calls have ended.
+        // Read this only now: the failed log has released the directory, so all its truncations have ended.
         let truncated_from = Offset(self.truncated_from.load(SeqCst));
         let recovered = acknowledged.compare(&log, truncated_from)?;
+        // Record the loss first. If the gap is written but not synced, the next attempt will find nothing missing.
+        if let (true, Recovered::Lost(lost)) = (poison.is_trap, &recovered) {
+            self.state_mut().lost = Some(lost.clone());
+        }
         if matches!(recovered, Recovered::Lost(_)) && lost_offsets == LostOffsets::Skip {
             log.skip_to_because(acknowledged.next, GapCause::Lost)?;
         }

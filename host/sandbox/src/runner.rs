@@ -30,6 +30,7 @@ use std::{
 use proglog::{
     Error, Offset, Options, Result,
     embed::{AppendQueue, Postponed, Subscribers, system::OwningProcess, wait_for_journal},
+    storage::FsBackend,
 };
 use proglog_engine::{ErrorKind, Mode, lock};
 
@@ -90,10 +91,18 @@ struct Poison {
 }
 
 impl Runner {
-    /// Opens the log in the sandbox's directory, which must exist.
-    pub(crate) fn open(sandbox: Sandbox, mode: Mode, options: Options) -> Result<Arc<Self>> {
+    /// Opens the log in the sandbox's directory, which must exist. `locked` is that directory, if its lock is held already.
+    pub(crate) fn open(
+        sandbox: Sandbox,
+        mode: Mode,
+        options: Options,
+        locked: Option<Arc<FsBackend>>,
+    ) -> Result<Arc<Self>> {
         let removals = Arc::default();
-        let directory = open_directory(&sandbox, mode, &options, &removals)?;
+        let directory = match locked {
+            Some(host) => GuestDir::of(host, &sandbox.directory, mode, Arc::clone(&removals))?,
+            None => open_directory(&sandbox, mode, &options, &removals)?,
+        };
         let runner = Arc::new_cyclic(|runner| Self {
             timers: Timers::new(runner, mode, &options),
             sandbox,

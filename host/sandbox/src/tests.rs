@@ -13,7 +13,7 @@ use proglog::{
     Clock, Durability, GapCause, Header, Log, NewRecord, Offset, Options, Record, Retention,
     format::Frames, maintain::Compaction,
 };
-use proglog_engine::{lock, reopening::Reopening};
+use proglog_engine::lock;
 use tempfile::TempDir;
 
 use super::*;
@@ -91,12 +91,11 @@ impl WasmLog {
     ) -> Result<Self> {
         // These guests create no files, and a directory without a store is not reopened.
         fs::write(directory.join("0.store"), "").unwrap();
-        let inner = Reopening::open(
+        Self::open_in(
             Sandbox::with_module(module, directory, limits),
             mode,
             options,
-        )?;
-        Ok(Self { inner })
+        )
     }
 }
 

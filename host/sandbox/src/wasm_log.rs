@@ -3,7 +3,7 @@
 use std::{
     ops::Range,
     path::Path,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -11,10 +11,10 @@ use proglog::{
     AppendOptions, GapCause, NewRecord, Next, Offset, Options, Record,
     format::Frames,
     report::{Location, Report, SegmentSummary},
-    storage::{FsBackend, Limitation},
+    storage::{Backend, FsBackend, Limitation},
 };
 use proglog_engine::{
-    Engine, Mode, Records, Result, Subscription, forward,
+    Engine, Mode, Records, Result, Subscription, forward, lock,
     native::fallible,
     outage::OutageReporter,
     reopening::{Followed, OpenLog, Opener, Reopening},
@@ -22,6 +22,7 @@ use proglog_engine::{
 
 use crate::{
     guest::{Fault, Guest, Limits, Sandbox},
+    runner::Runner,
     sandboxed::{self, Log},
 };
 
@@ -54,7 +55,7 @@ use crate::{
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct WasmLog {
-    pub(crate) inner: Reopening<Sandbox>,
+    pub(crate) inner: Reopening<SandboxOpener>,
 }
 
 impl WasmLog {
@@ -128,7 +129,12 @@ impl WasmLog {
         options: Options,
         limits: Limits,
     ) -> Result<Self> {
-        let inner = Reopening::open(Sandbox::new(directory, &options, limits)?, mode, options)?;
+        Self::open_in(Sandbox::new(directory, &options, limits)?, mode, options)
+    }
+
+    pub(crate) fn open_in(sandbox: Sandbox, mode: Mode, options: Options) -> Result<Self> {
+        let locked = Mutex::default();
+        let inner = Reopening::open(SandboxOpener { sandbox, locked }, mode, options)?;
         Ok(Self { inner })
     }
 
@@ -142,7 +148,7 @@ impl WasmLog {
     #[cfg(feature = "test-guests")]
     #[doc(hidden)]
     pub fn call_counter(&self) -> impl Fn() -> [u64; 2] + use<> {
-        let counts = Arc::clone(&self.inner.opener().call_counts);
+        let counts = Arc::clone(&self.inner.opener().sandbox.call_counts);
         move || counts.get()
     }
 
@@ -240,15 +246,49 @@ fn ask<T>(log: &Log, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Resul
     Ok(log.runner()?.call(call)?)
 }
 
-impl Opener for Sandbox {
+impl Drop for WasmLog {
+    fn drop(&mut self) {
+        // Leave a gap for the records that a trap has lost.
+        self.inner.notice_trap();
+    }
+}
+
+pub(crate) struct SandboxOpener {
+    pub(crate) sandbox: Sandbox,
+    /// The directory from a trap until the log is open again. Another writer would reuse the offsets of lost records.
+    locked: Mutex<Option<Arc<FsBackend>>>,
+}
+
+impl Opener for SandboxOpener {
     type Log = Log;
 
     fn directory(&self) -> &Path {
-        &self.directory
+        &self.sandbox.directory
     }
 
     fn open(&self, mode: Mode, options: &Options) -> Result<Log> {
-        Ok(Log::open_existing(self.clone(), mode, options.clone())?)
+        let open = |locked| {
+            Log::of(&Runner::open(
+                self.sandbox.clone(),
+                mode,
+                options.clone(),
+                locked,
+            )?)
+        };
+        if mode == Mode::Read {
+            return Ok(open(None)?);
+        }
+        let mut locked = lock(&self.locked);
+        locked.take_if(|files| matches!(files.is_in_place(), Ok(false)));
+        Ok(open(locked.clone()).inspect(|_| *locked = None)?)
+    }
+
+    fn take_over(&self, trapped: &Log) {
+        *lock(&self.locked) = trapped.runner().ok().and_then(|it| it.hand_over());
+    }
+
+    fn unlock(&self) {
+        lock(&self.locked).take().inspect(|files| files.release());
     }
 }
 
@@ -281,11 +321,6 @@ impl OpenLog for Log {
 
     fn has_trapped(&self) -> bool {
         self.runner().is_ok_and(|runner| runner.has_trapped())
-    }
-
-    fn abandon(&self) {
-        // The error is the trap, which has been reported.
-        let _ = Log::close(self.clone());
     }
 
     fn close(self) -> Result<()> {

@@ -35,7 +35,7 @@ impl<O: Opener<Log: Followed>> Reopening<O> {
         Box::new(Following::new(self, from))
     }
 
-    /// Like [`Reopening::truncate`]. Keeps the log's notice of the truncation for the subscriptions that are still on an
+    /// Runs `call`, which removes all records at or above `from`. Keeps the log's notice of the truncation for the subscriptions that are still on an
     /// earlier log, even if `call` fails halfway.
     pub fn truncate_followed(
         &self,
@@ -43,7 +43,6 @@ impl<O: Opener<Log: Followed>> Reopening<O> {
         call: impl FnOnce(&O::Log) -> proglog::Result<()>,
     ) -> Result<()> {
         self.truncate(from, |log| {
-            let _truncating = lock(&self.truncating);
             let mut notices = log.resubscribe(Offset(u64::MAX));
             let truncated = call(log);
             if let Some(next) = pending_truncation::<O::Log>(&mut notices) {
@@ -83,6 +82,7 @@ struct Following<'a, O: Opener<Log: Followed>> {
 
 impl<'a, O: Opener<Log: Followed>> Following<'a, O> {
     fn new(log: &'a Reopening<O>, next: Offset) -> Self {
+        log.notice_trap();
         // Subscribing may call user code, which must not run under the state's lock.
         let (generation, open) = (log.generation(), log.log());
         Self {
@@ -146,7 +146,10 @@ impl<'a, O: Opener<Log: Followed>> Following<'a, O> {
         self.next = records.offset();
         match found {
             Ok(Next::Ended) if !self.log.state().is_closed() => Ok(None),
-            Err(e) if e.kind() == ErrorKind::Poisoned => Ok(None),
+            Err(e) if e.kind() == ErrorKind::Poisoned => {
+                self.log.notice_trap();
+                Ok(None)
+            }
             Ok(found) => Ok(Some(found)),
             Err(e) => {
                 self.is_ended = e.kind() != ErrorKind::Corrupt;
@@ -202,6 +205,7 @@ impl<O: Opener<Log: Followed>> Subscription for Following<'_, O> {
     }
 
     fn seek(&mut self, to: Offset) {
+        self.log.notice_trap();
         if !self.is_ended && to > self.next && self.generation != self.log.generation() {
             // Earlier truncations applied to the old offset.
             let _ = self.resubscribe();

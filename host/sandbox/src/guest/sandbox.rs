@@ -20,7 +20,8 @@ pub struct Limits {
     /// also lower [`Options::open_segments_max`].
     pub memory_bytes_max: u64,
     /// Maximum duration of a call, which is checked ten times a second. Opening, verifying, compacting and enforcing
-    /// retention may take longer, in proportion to the size of the directory.
+    /// retention may take longer, in proportion to the size of the directory. So may any change of a log that has a
+    /// retention.
     pub call_timeout: Duration,
 }
 

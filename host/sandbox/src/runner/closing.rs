@@ -1,6 +1,6 @@
 //! Closes a log, which can still be read afterwards.
 
-use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, atomic::Ordering::SeqCst};
 
 use proglog::{
     Error, Log, Result,
@@ -46,7 +46,10 @@ impl Runner {
             self.announce();
             return Ok(());
         }
-        let closed = self.end_writing(|closed| closed);
+        let closed = self.end_writing(|closed, files| {
+            files.release();
+            closed
+        });
         closed.unwrap_or_else(|| self.check_poisoned())
     }
 
@@ -57,13 +60,22 @@ impl Runner {
             return Err(Error::ReadOnly);
         }
         // Remove the files even if the log is poisoned.
-        let removed = self.end_writing(|_| Log::<FsBackend>::remove_on(self.directory().host()));
+        let removed = self.end_writing(|_, files| {
+            let removed = Log::<FsBackend>::remove_on(&**files);
+            files.release();
+            removed
+        });
         removed.unwrap_or(Err(Error::Closed))
     }
 
-    /// Seals the log, passes the outcome to `last`, and then unlocks the directory. Returns `None` if the log was closed
+    /// Closes a log that has trapped, and returns its directory, which stays locked.
+    pub(crate) fn hand_over(&self) -> Option<Arc<FsBackend>> {
+        self.end_writing(|_, files| Arc::clone(files))
+    }
+
+    /// Seals the log, and passes the outcome and the locked directory to `last`. Returns `None` if the log was closed
     /// already.
-    fn end_writing(&self, last: impl FnOnce(Result<()>) -> Result<()>) -> Option<Result<()>> {
+    fn end_writing<T>(&self, last: impl FnOnce(Result<()>, &Arc<FsBackend>) -> T) -> Option<T> {
         let _wakes = Postponed::begin();
         // Let running operations finish, because they must not be refused halfway.
         let _rewriting = lock(&self.turns.rewriting);
@@ -77,8 +89,7 @@ impl Runner {
         let (directory, guest) = (self.directory(), lock(&self.guest));
         directory.revoke();
         drop(guest);
-        let outcome = last(closed);
-        directory.host().release();
+        let outcome = last(closed, directory.host());
         // The next writer may reuse offsets, and a reader would return its records.
         self.note_removal();
         self.read_pool.discard_all();

@@ -94,11 +94,10 @@ impl Log {
         if mode == Mode::Write {
             FsBackend::make_directory(directory)?;
         }
-        Self::open_existing(sandbox, mode, options)
+        Self::of(&Runner::open(sandbox, mode, options, None)?)
     }
 
-    pub(crate) fn open_existing(sandbox: Sandbox, mode: Mode, options: Options) -> Result<Self> {
-        let runner = Runner::open(sandbox, mode, options)?;
+    pub(crate) fn of(runner: &Arc<Runner>) -> Result<Self> {
         let handle = runner.call(|guest| {
             Ok(Handle {
                 recovery_report: guest.recovery_report()?,
@@ -109,7 +108,7 @@ impl Log {
                     Err(e) if e.is(ErrorKind::InvalidArgument) => 0.into(),
                     durable => durable?.0.into(),
                 },
-                runner: Arc::clone(&runner),
+                runner: Arc::clone(runner),
             })
         })?;
         Ok(Self {

@@ -85,6 +85,52 @@ fn a_loss_is_reported_although_the_first_restart_fails() {
     assert_lost(&log, offset);
 }
 
+#[cfg(unix)]
+#[test]
+fn the_directory_stays_locked_while_a_trapped_log_cannot_be_opened_again() {
+    let directory = directory();
+    let log = writer(&directory, buffered());
+    let offset = put(&log, &["lost"]);
+    let (index, aside) = (
+        directory.path().join("0.index"),
+        directory.path().join("aside"),
+    );
+    fs::rename(&index, &aside).unwrap();
+    fs::create_dir(&index).unwrap();
+    trap(&log);
+    log.sync().unwrap_err();
+    fs::remove_dir(&index).unwrap();
+    fs::rename(&aside, &index).unwrap();
+    let other = Log::open(&directory, Options::new());
+    assert!(
+        matches!(other, Err(proglog::Error::Locked { .. })),
+        "{other:?}"
+    );
+    assert_lost(&log, offset);
+    drop(log);
+    Log::open(&directory, Options::new()).unwrap();
+}
+
+/// Makes the guest trap as in a timer's call, of which the reopening knows nothing.
+fn trap_unnoticed(log: &WasmLog) {
+    overwrite_memory(log);
+    runner(log).call(Guest::next_offset).unwrap_err();
+}
+
+#[test]
+fn a_trap_that_no_call_has_met_leaves_a_gap_too() {
+    let directory = directory();
+    let log = writer(&directory, buffered());
+    let end = put(&log, &["lost"]).next();
+    trap_unnoticed(&log);
+    let found = log.subscribe(end).next_timeout(Duration::ZERO);
+    assert!(matches!(found, Ok(proglog::Next::NotYet)), "{found:?}");
+    let end = put(&log, &["lost"]).next();
+    trap_unnoticed(&log);
+    drop(log);
+    assert_eq!(writer(&directory, buffered()).next_offset(), Ok(end));
+}
+
 #[test]
 fn subscriptions_learn_of_a_truncation_that_has_trapped() {
     let directory = directory();

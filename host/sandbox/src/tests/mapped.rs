@@ -178,7 +178,8 @@ fn a_random_read_of_an_uncached_log_fetches_only_its_own_pages() {
     let log = Log::open(&directory, Options::new()).unwrap();
     log.append_batch(vec![&[7; 700]; 40_000]).unwrap();
     log.close().unwrap();
-    let opens: [fn(&Path) -> Box<dyn Engine>; 2] = [
+    type Open = fn(&Path) -> Box<dyn Engine>;
+    let opens: [Open; 2] = [
         |path| Box::new(Log::open(path, Options::new()).unwrap()),
         |path| Box::new(writer(path, Options::new())),
     ];

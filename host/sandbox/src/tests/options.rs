@@ -50,7 +50,7 @@ fn the_highest_limits_mean_none() {
     };
     let log = WasmLog::open_with_limits(&directory, Mode::Write, Options::new(), limits).unwrap();
     // A deadline can overflow only after the first epoch.
-    let (module, _) = log.inner.opener().module.choose();
+    let (module, _) = log.inner.opener().sandbox.module.choose();
     module.module().engine().increment_epoch();
     assert_eq!(put(&log, &["a"]), Offset(0));
     assert_eq!(log.compact(&Compaction::new()).unwrap().records_removed, 0);

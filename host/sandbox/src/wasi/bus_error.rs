@@ -22,11 +22,13 @@ use memmap2::MmapRaw;
 /// How long a thread relies on its last check of the handler. A check takes as long as a read.
 const CHECKED_FOR: Duration = Duration::from_micros(20);
 
+const NO_MAP: (*mut u8, usize, c_int) = (ptr::null_mut(), 0, 0);
+
 static PREVIOUS: OnceLock<sigaction> = OnceLock::new();
 
 thread_local! {
-    /// The address and the length of the map that this thread is using. The handler sets the length to 0.
-    static GUARDED: Cell<(*mut u8, usize)> = const { Cell::new((ptr::null_mut(), 0)) };
+    /// The address, the length and the protection of the map that this thread is using. The handler sets the length to 0.
+    static GUARDED: Cell<(*mut u8, usize, c_int)> = const { Cell::new(NO_MAP) };
     /// When this thread has to check the handler again.
     static CHECK_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
@@ -57,12 +59,12 @@ fn check(now: Instant) -> bool {
 /// Runs `copy`, which may use `map`. Returns `None` if that has raised SIGBUS. The map no longer shows the file then.
 /// [`is_handled`] must have returned `true` just before.
 #[inline]
-pub(super) fn guard<T>(map: &MmapRaw, copy: impl FnOnce() -> T) -> Option<T> {
-    GUARDED.set((map.as_mut_ptr(), map.len()));
+pub(super) fn guard<T>(map: &MmapRaw, access: c_int, copy: impl FnOnce() -> T) -> Option<T> {
+    GUARDED.set((map.as_mut_ptr(), map.len(), access));
     compiler_fence(SeqCst);
     let copied = copy();
     compiler_fence(SeqCst);
-    (GUARDED.replace((ptr::null_mut(), 0)).1 != 0).then_some(copied)
+    (GUARDED.replace(NO_MAP).1 != 0).then_some(copied)
 }
 
 fn current() -> Option<sigaction> {
@@ -92,17 +94,12 @@ fn install() {
 extern "C" fn handle(signal: c_int, info: *mut siginfo_t, context: *mut c_void) {
     // SAFETY: the kernel passes valid information. It has an address if the kernel itself has raised the signal.
     let address = unsafe { ((*info).si_code > 0).then(|| (*info).si_addr().addr()) };
-    let (start, bytes) = GUARDED.get();
+    let (start, bytes, access) = GUARDED.get();
     if address.is_some_and(|it| it.wrapping_sub(start.addr()) < bytes) {
-        let access = libc::PROT_READ | libc::PROT_WRITE;
         let flags = libc::MAP_FIXED | libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-        // A large map is one for reading, and a strict kernel may refuse to make that much memory writable.
-        for access in [access, libc::PROT_READ] {
-            // SAFETY: only this thread uses the map, through raw pointers, and its owner unmaps the replacement.
-            if unsafe { libc::mmap(start.cast(), bytes, access, flags, -1, 0) } != libc::MAP_FAILED
-            {
-                return GUARDED.set((start, 0));
-            }
+        // SAFETY: only this thread uses the map, through raw pointers, and its owner unmaps the replacement.
+        if unsafe { libc::mmap(start.cast(), bytes, access, flags, -1, 0) } != libc::MAP_FAILED {
+            return GUARDED.set(NO_MAP);
         }
     }
     let Some(previous) = PREVIOUS.get() else {

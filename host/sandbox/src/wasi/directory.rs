@@ -84,9 +84,19 @@ impl GuestDir {
             Mode::Write => FsBackend::open_existing(directory)?,
             Mode::Read => FsBackend::open_read_only(directory)?,
         };
+        Self::of(Arc::new(host), directory, mode, removals)
+    }
+
+    /// Like [`GuestDir::open`], for a directory that `host` has opened already.
+    pub(crate) fn of(
+        host: Arc<FsBackend>,
+        directory: &Path,
+        mode: Mode,
+        removals: Arc<AtomicU64>,
+    ) -> proglog::Result<Self> {
         let entries = uninterrupted(|| Dir::open_ambient_dir(directory, ambient_authority()));
         let entries = entries.map_err(|e| not_opened(directory, e))?;
-        Ok(Self::new(mode, Arc::new(host), entries, removals))
+        Ok(Self::new(mode, host, entries, removals))
     }
 
     /// Returns the same directory, whose path is `directory`, for another guest that can only read it.
@@ -123,7 +133,7 @@ impl GuestDir {
         self.shared.mode
     }
 
-    pub(crate) fn host(&self) -> &FsBackend {
+    pub(crate) fn host(&self) -> &Arc<FsBackend> {
         &self.shared.host
     }
 

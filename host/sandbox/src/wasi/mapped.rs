@@ -44,6 +44,8 @@ pub(crate) struct Mapped {
     /// The map for writing, and the position of its first byte.
     tail: Option<(Map, usize)>,
     unsynced_writes: u32,
+    /// Whether the store could not be mapped for writing. Another attempt might fill the disk with zeros for a moment.
+    is_refused: bool,
 }
 
 impl Mapped {
@@ -76,7 +78,7 @@ impl Mapped {
                 AHEAD_BYTES.min(self.readable - from),
             );
         }
-        let copied = bus_error::guard(map, || {
+        let copied = bus_error::guard(map, libc::PROT_READ, || {
             // SAFETY: the bytes are inside the map, to which no reference exists. The guard handles a fault.
             unsafe {
                 ptr::copy_nonoverlapping(map.as_ptr().add(start), buffer.as_mut_ptr(), buffer.len())
@@ -111,8 +113,8 @@ impl Mapped {
         let start = usize::try_from(position)
             .ok()
             .filter(|_| bytes.len() <= WRITE_BYTES_MAX)?;
-        if self.unsynced_writes < UNSYNCED_WRITES_MIN {
-            self.unsynced_writes += 1;
+        if self.unsynced_writes < UNSYNCED_WRITES_MIN || self.is_refused {
+            self.unsynced_writes = self.unsynced_writes.saturating_add(1);
             return None;
         }
         bus_error::is_handled().then_some(())?;
@@ -123,15 +125,14 @@ impl Mapped {
         if !self.tail.as_ref().is_some_and(has_room) {
             self.tail = None;
             self.tail = map_tail(file, start);
+            self.is_refused = self.tail.is_none();
         }
-        let written = self.tail.as_ref().and_then(|(map, first)| {
-            let map = &map.memory;
-            // SAFETY: the bytes are inside the map, to which no reference exists. The guard handles a fault.
-            bus_error::guard(map, || unsafe {
-                copy_in_order(bytes, map.as_mut_ptr().add(start - first));
-                // Bytes after the end of a shortened file vanish without a signal, but its later pages raise one.
-                map.as_ptr().add(map.len() - 1).read_volatile();
-            })
+        let (Map { memory: map, .. }, first) = self.tail.as_ref()?;
+        // SAFETY: the bytes are inside the map, to which no reference exists. The guard handles a fault.
+        let written = bus_error::guard(map, libc::PROT_READ | libc::PROT_WRITE, || unsafe {
+            copy_in_order(bytes, map.as_mut_ptr().add(start - first));
+            // Bytes after the end of a shortened file vanish without a signal, but its later pages raise one.
+            map.as_ptr().add(map.len() - 1).read_volatile();
         });
         if written.is_none() {
             *self = Self::default();
