@@ -309,10 +309,7 @@ impl Deref for BoxedError {
 #[error("{text}")]
 struct WasiError {
     text: String,
-    #[cfg_attr(
-        not(feature = "internals"),
-        expect(dead_code, reason = "only the module asks")
-    )]
+    #[allow(dead_code, reason = "only the module asks for it")]
     number: Option<i32>,
 }
 

@@ -268,7 +268,7 @@ impl Opener for SandboxOpener {
 
     fn open(&self, mode: Mode, options: &Options) -> Result<Log> {
         let open = |locked| {
-            Log::of(&Runner::open(
+            Log::of(Runner::open(
                 self.sandbox.clone(),
                 mode,
                 options.clone(),

@@ -312,7 +312,11 @@ fn the_programs_run() {
         .map(|entry| entry.unwrap().path())
         .collect();
     let mut done = BTreeSet::new();
-    for page in pages() {
+    // That page's program is for WASI, and `www/test/own_wasm.test.js` runs it.
+    for page in pages()
+        .into_iter()
+        .filter(|it| it.name != "docs/embed/guest.md")
+    {
         for block in page.blocks_of("rust") {
             let code = code_of(&block.text);
             let example = examples

@@ -38,7 +38,7 @@ fn the_wasm_engine_starts_whatever_wasmtime_is_told_about_backtraces() {
     let directory = tempdir().unwrap();
     let mut append = proglog("wasm", "append", &[&directory.path()]);
     append.env("WASMTIME_BACKTRACE_DETAILS", "1");
-    assert_eq!(printed(append, b"paid\n"), b"0\n");
+    assert!(printed(append, b"paid\n").starts_with(b"appended 0..=0"));
 }
 
 /// A service with `MemoryDenyWriteExecute=yes` has this restriction.

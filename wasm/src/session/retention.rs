@@ -1,29 +1,25 @@
 //! Lets a log enforce its own retention. The module imports no clock, so the host stores the time in its memory.
 
-use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::Duration,
-};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use proglog::{Clock, Options, Retention};
 
-use super::{Failure, Session, log, native_host::require_support};
+use super::{Failure, Session, log, native_host::require_support, retention};
 use crate::Storage;
 
 /// The milliseconds since 1970, and since any fixed moment on a monotonic clock. The host writes them between calls.
 static TIMES: [AtomicU64; 2] = [AtomicU64::new(0), AtomicU64::new(0)];
 
 impl<S: Storage> Session<S> {
-    /// Sets the retention of the logs that are opened from now on. A negative limit means none. Returns the address of
+    /// Sets the retention of the logs that are opened from now on. A limit of 0 means none. Returns the address of
     /// the two times that an age limit needs.
     ///
     /// # Errors
     ///
-    /// The module is a browser's.
+    /// A limit is negative, or the module is a browser's.
     pub fn set_retention(&mut self, bytes_max: i64, age_max_ms: i64) -> Result<i64, Box<Failure>> {
         require_support()?;
-        self.retention.bytes_max = bytes_max.try_into().ok();
-        self.retention.age_max = age_max_ms.try_into().ok().map(Duration::from_millis);
+        self.retention = retention(bytes_max, age_max_ms)?;
         Ok((TIMES.as_ptr().expose_provenance() as u64).cast_signed())
     }
 

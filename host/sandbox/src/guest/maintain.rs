@@ -19,20 +19,27 @@ pub(super) fn time_arg(now_ms: Option<u64>) -> i64 {
     now_ms.map_or(0, |ms| i64::try_from(ms.max(1)).unwrap_or(i64::MAX))
 }
 
+/// Encodes the limits of size and age for the guest, which reads 0 as no limit.
+fn limits_of(retention: &Retention) -> (i64, i64) {
+    // Pass an actual limit of 0 as 1. This removes the same segments, because no store file is one byte long and every
+    // segment is soon older than a millisecond. A limit above `i64::MAX` can never be reached.
+    let bound = |it: Option<u128>| it.map_or(0, |it| i64::try_from(it.max(1)).unwrap_or(0));
+    (
+        bound(retention.bytes_max.map(u128::from)),
+        bound(retention.age_max.map(|age| age.as_millis())),
+    )
+}
+
 impl Guest {
     /// Passes the retention of the options to the guest, before it opens the log. An age limit needs the time.
     pub(super) fn set_retention(&mut self, now_ms: Option<u64>) -> Result<()> {
-        let limit = |it: Option<u128>| it.map_or(-1, |it| i64::try_from(it).unwrap_or(i64::MAX));
-        let retention = &self.options.retention;
-        let age_max = now_ms.and(retention.age_max);
-        let params = (
-            limit(retention.bytes_max.map(u128::from)),
-            limit(age_max.map(|age| age.as_millis())),
-        );
+        let mut retention = self.options.retention.clone();
+        retention.age_max = now_ms.and(retention.age_max);
+        let params = limits_of(&retention);
         let result = self.call(|exports| &exports.set_retention, params)?;
         let ptr = u32::try_from(self.checked(result)?);
         let ptr = ptr.map_err(|_| returned("an address outside its memory"))?;
-        self.times = age_max.map(|_| Span { ptr, len: 16 });
+        self.times = retention.age_max.map(|_| Span { ptr, len: 16 });
         self.set_time(now_ms)
     }
 
@@ -95,16 +102,8 @@ impl Guest {
     }
 
     fn params_of(&self, retention: &Retention, now_ms: Option<u64>) -> (i32, i64, i64, i64) {
-        // The guest reads 0 as "no limit", so pass an actual limit of 0 as 1. This removes the same segments, because
-        // no store file is one byte long and every segment is soon older than a millisecond. A limit above `i64::MAX`
-        // can never be reached, so pass it as 0.
-        let bound = |it: Option<u128>| it.map_or(0, |it| i64::try_from(it.max(1)).unwrap_or(0));
-        (
-            self.handle,
-            bound(retention.bytes_max.map(u128::from)),
-            bound(retention.age_max.map(|age| age.as_millis())),
-            time_arg(now_ms),
-        )
+        let (bytes_max, age_max_ms) = limits_of(retention);
+        (self.handle, bytes_max, age_max_ms, time_arg(now_ms))
     }
 
     /// Returns how far the clock is ahead, like [`proglog::Log::clock_ahead`].

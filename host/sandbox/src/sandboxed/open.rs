@@ -1,13 +1,16 @@
 //! The methods that open, close and repair a log.
 
-use std::{path::Path, sync::Arc};
+use std::{
+    path::Path,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 use proglog::{
     Options, Result,
     maintain::Repair,
     storage::{Backend, FsBackend},
 };
-use proglog_engine::{ErrorKind, Mode};
+use proglog_engine::Mode;
 
 use super::{Handle, Limits, Log};
 use crate::{
@@ -94,23 +97,26 @@ impl Log {
         if mode == Mode::Write {
             FsBackend::make_directory(directory)?;
         }
-        Self::of(&Runner::open(sandbox, mode, options, None)?)
+        let log = Self::of(Runner::open(sandbox, mode, options, None)?)?;
+        // This fails if the offsets are too high for the module, which the methods that return them could not say.
+        let handle = &*log.handle;
+        handle.runner.call(|guest| {
+            handle.lowest.store(guest.lowest_offset()?.0, Relaxed);
+            handle.next.store(guest.next_offset()?.0, Relaxed);
+            handle.durable.store(guest.durable_offset()?.0, Relaxed);
+            Ok(())
+        })?;
+        Ok(log)
     }
 
-    pub(crate) fn of(runner: &Arc<Runner>) -> Result<Self> {
-        let handle = runner.call(|guest| {
-            Ok(Handle {
-                recovery_report: guest.recovery_report()?,
-                lowest: guest.lowest_offset()?.0.into(),
-                next: guest.end()?.0.into(),
-                durable: match guest.durable_offset() {
-                    // The offset is too high for the module to report.
-                    Err(e) if e.is(ErrorKind::InvalidArgument) => 0.into(),
-                    durable => durable?.0.into(),
-                },
-                runner: Arc::clone(runner),
-            })
-        })?;
+    pub(crate) fn of(runner: Arc<Runner>) -> Result<Self> {
+        let handle = Handle {
+            recovery_report: runner.call(Guest::recovery_report)?,
+            runner,
+            lowest: 0.into(),
+            next: 0.into(),
+            durable: 0.into(),
+        };
         Ok(Self {
             handle: Arc::new(handle),
         })

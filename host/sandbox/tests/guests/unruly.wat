@@ -30,7 +30,6 @@
   (global $message (mut i64) (i64.const 0x13_00000000))
   ;; What last_error_fields gives.
   (global $fields (mut i64) (i64.const 0x4_000000f0))
-  (global $has_told_lowest (mut i32) (i32.const 0))
   ;; How often the guest was opened is in no one's memory: each is a new instance.
   (global $calls (mut i64) (i64.const 0))
   (global $tombstones_kept_ms (mut i64) (i64.const 0))
@@ -128,11 +127,7 @@
   (func (export "begin_sync") (param i32) (result i64) (i64.const 0))
   (func (export "end_sync") (param i32 i32) (result i32) (i32.const 0))
   (func (export "refresh") (param i32) (result i32) (i32.const 0))
-  ;; Honest only once, so that the log opens.
-  (func (export "lowest_offset") (param i32) (result i64)
-    (if (global.get $has_told_lowest) (then (return (i64.const -9223372036854775808))))
-    (global.set $has_told_lowest (i32.const 1))
-    (i64.const 0))
+  (func (export "lowest_offset") (param i32) (result i64) (i64.const -9223372036854775808))
   (func (export "next_offset") (param i32) (result i64) (i64.const 100))
   (func (export "durable_offset") (param i32) (result i64) (i64.const 0))
   ;; How often it was called: 1 in a new instance.

@@ -73,7 +73,9 @@ fn write() -> Result<()> {
     assert!(matches!(subscription.try_next()?, Next::NotYet));
     log.append("first")?;
     assert_eq!(log.durable_offset(), Offset(1));
-    let first = subscription.next().unwrap()?;
+    let Next::Record(first) = subscription.try_next()? else {
+        panic!("the subscription lacks the record");
+    };
     assert!((began_ms..=now_ms()).contains(&first.timestamp_ms().unwrap().into()));
 
     for _ in 0..40 {
