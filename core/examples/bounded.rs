@@ -10,6 +10,7 @@ fn main() -> Result<()> {
     }
     log.enforce_retention()?; // the log also does this by itself
     println!("the oldest record is now {}", log.lowest_offset());
+    println!("the log takes {} bytes", log.disk_bytes()?);
 
     let compacted = log.compact(&Compaction::new())?;
     println!("{} records were outdated", compacted.records_removed);

@@ -265,12 +265,24 @@ impl<F: BackendFile> Index<F> {
     /// Resolves entry `n`, which is all zeros in the file. If it lies in a hole, returns the entry that was left out.
     #[cold]
     fn entry_of_zeros(&self, n: u64) -> Result<[u8; ENTRY], BoxedError> {
-        if n > 0 && self.holes.get().is_none() {
-            let found = Holes::find(|buffer, position| self.read_stored(buffer, position))?;
-            let _ = self.holes.set(found);
-        }
-        let entry = self.holes.get().and_then(|holes| holes.entry(n));
+        let entry = if n > 0 { self.holes()?.entry(n) } else { None };
         Ok(entry.unwrap_or_default())
+    }
+
+    fn holes(&self) -> Result<&Holes, BoxedError> {
+        if let Some(holes) = self.holes.get() {
+            return Ok(holes);
+        }
+        let found = Holes::find(|buffer, position| self.read_stored(buffer, position))?;
+        Ok(self.holes.get_or_init(|| found))
+    }
+
+    /// Returns how many bytes of the file take no disk space.
+    pub(crate) fn bytes_in_holes(&self) -> Result<u64, BoxedError> {
+        match self.opened {
+            0 => Ok(0),
+            _ => Ok(self.holes()?.bytes()),
+        }
     }
 
     /// Returns whether a hole may start at entry `n`: true if the two preceding entries have the same position.
@@ -747,6 +759,11 @@ impl<F: BackendFile> Index<F> {
     /// Sets the largest length that the file is expected to reach, in bytes.
     pub(crate) fn expect_bytes(&self, bytes: u64) {
         self.writing().expected_bytes = bytes.min(self.entries_max * ENTRY_BYTES);
+    }
+
+    /// Makes the index full at `bytes` bytes, if that is less than its limit.
+    pub(crate) fn limit_to(&mut self, bytes: u64) {
+        self.entries_max = self.entries_max.min(bytes / ENTRY_BYTES);
     }
 
     /// Returns whether the file was removed or replaced since it was opened.

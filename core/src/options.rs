@@ -1,5 +1,6 @@
 //! Options: how a log is opened, how durable its appends are, and how much of it is kept.
 
+pub(crate) mod size_limit;
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 mod system_time;
 
@@ -7,6 +8,7 @@ use std::{fmt, num::NonZero, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
+use self::size_limit::{SegmentSize, SizeRule};
 use crate::{
     Error, Offset, Result,
     error::BoxedError,
@@ -57,6 +59,9 @@ pub struct Options {
     #[serde(skip)]
     #[cfg_attr(target_family = "wasm", allow(dead_code, reason = "the host waits"))]
     pub(crate) ignores_journal: bool,
+    /// The size of segments, if the size limit has chosen it when the log was opened.
+    #[serde(skip)]
+    pub(crate) chosen_segment_size: Option<SegmentSize>,
     /// See [`Options::monotonic_clock`].
     #[serde(skip)]
     #[cfg(target_os = "wasi")]
@@ -78,6 +83,7 @@ impl Default for Options {
             open_segments_max: NonZero::<u8>::MIN.saturating_add(31),
             prepare_bytes_max: 4 << 20,
             ignores_journal: false,
+            chosen_segment_size: None,
             #[cfg(target_os = "wasi")]
             monotonic_clock: Clock::NONE,
         }
@@ -93,8 +99,8 @@ impl Options {
     }
 
     /// Sets the largest size of a store file, in bytes. If the next record or batch does not fit, the log begins a new
-    /// segment. A record or batch larger than this limit gets a segment of its own. The default is 64 MiB, and less if
-    /// [`Retention::bytes_max`](Retention::bytes_max()) is below that.
+    /// segment. A record or batch larger than this limit gets a segment of its own. The default is 64 MiB, and less
+    /// under a [size limit](Retention::bytes_max()) below 1.4 GiB.
     #[must_use]
     pub fn segment_bytes_max(mut self, bytes: u64) -> Self {
         self.segment_bytes_max = bytes;
@@ -102,7 +108,8 @@ impl Options {
     }
 
     /// Sets the largest size of an index file, in bytes: at least 12, rounded down to whole entries of 12 bytes. This
-    /// also limits memory use, because the log keeps entries in memory until it writes them.
+    /// also limits memory use, because the log keeps entries in memory until it writes them. Under a
+    /// [size limit](Retention::bytes_max()) that chooses the size of segments, an index takes at most a 64th of it.
     #[must_use]
     pub fn index_bytes_max(mut self, bytes: u64) -> Self {
         self.index_bytes_max = bytes;
@@ -203,12 +210,23 @@ impl Options {
         self
     }
 
-    /// Returns the segment size that replaces the default one, if retention's size limit is too small for that.
-    pub(crate) fn reduced_segment_bytes(&self) -> Option<u64> {
-        let is_default = self.segment_bytes_max == SEGMENT_BYTES_DEFAULT;
-        let limit =
-            (self.retention.bytes_max).filter(|&it| is_default && it < SEGMENT_BYTES_DEFAULT)?;
-        Some((limit / 8).max(4 << 10))
+    /// Replaces the default size of segments by one that suits the size limit.
+    pub(crate) fn fit_segments(&mut self) {
+        if let Some(size) = SegmentSize::chosen_by(self) {
+            (self.segment_bytes_max, self.chosen_segment_size) = (size.store_bytes, Some(size));
+        }
+    }
+
+    internal! {
+        /// Returns the length to which preallocation may extend a store. Only a size limit bounds it.
+        #[must_use]
+        pub fn prepared_store_bytes_max(&self) -> u64 {
+            match (self.chosen_segment_size).or_else(|| SegmentSize::chosen_by(self)) {
+                Some(size) => size.store_bytes,
+                None if self.retention.bytes_max.is_some() => self.segment_bytes_max,
+                None => u64::MAX,
+            }
+        }
     }
 
     pub(crate) fn index_entries_max(&self) -> u64 {
@@ -333,6 +351,8 @@ pub struct Retention {
     pub bytes_max: Option<u64>,
     /// See [`Retention::age_max`](Self::age_max()).
     pub age_max: Option<Duration>,
+    #[serde(skip)]
+    pub(crate) size_rule: SizeRule,
 }
 
 impl Retention {
@@ -342,12 +362,21 @@ impl Retention {
         Self::default()
     }
 
-    /// Sets the maximum total size of all stores, in bytes. The oldest segments are removed until the total fits, but
-    /// the active segment always stays. Until that segment ends, the log can exceed the limit by its size.
+    /// Sets how many bytes the log's files may take: stores, indexes and preallocated space, as
+    /// [`Log::disk_bytes`](crate::Log::disk_bytes) counts them. The oldest segments are removed to make room, even if
+    /// they hold the last record of a key. Appends wait if they outrun the removal.
     ///
-    /// If the limit is below 64 MiB and [`Options::segment_bytes_max`](Options::segment_bytes_max()) is 64 MiB, its
-    /// default, segments get an eighth of the limit, and at least 4 KiB. A segment with more than a quarter of the limit,
-    /// such as one from before the limit was set, then stays until newer records fill the limit.
+    /// With the default [`Options::segment_bytes_max`](Options::segment_bytes_max()), a segment takes at most a
+    /// sixteenth of the limit. For limits from 1 MiB, the log then exceeds the limit by at most an eighth and one batch,
+    /// also during a compaction, and a full log keeps at least three quarters of it. A larger segment, from a large batch
+    /// or from before the limit was set, stays until newer records fill those three quarters. A compaction needs further
+    /// room for its copy.
+    ///
+    /// If you set the size of segments, they are removed until the total fits, but the active one always stays. The log
+    /// can then exceed the limit by a few segments.
+    ///
+    /// Opening a log removes nothing for its size. It shrinks as records are appended, or when you call
+    /// [`Log::enforce_retention`](crate::Log::enforce_retention).
     #[must_use]
     pub fn bytes_max(mut self, bytes: u64) -> Self {
         self.bytes_max = Some(bytes);
@@ -375,24 +404,21 @@ impl Retention {
         self
     }
 
-    /// Returns how many of the newest segments stay under a size limit, given the sizes of their stores, the newest first.
-    /// Set `spares_large` if [the segments were reduced](Options::reduced_segment_bytes) for this limit.
-    pub(crate) fn segments_kept<E>(
-        limit: u64,
-        spares_large: bool,
-        store_bytes: impl Iterator<Item = Result<u64, E>>,
-    ) -> Result<usize, E> {
-        let (mut count, mut total) = (0, 0_u64);
-        for bytes in store_bytes {
-            let bytes = bytes?;
-            let is_spared = count == 0 || spares_large && total < limit && bytes > limit / 4;
-            total = total.saturating_add(bytes);
-            if total > limit && !is_spared {
-                break;
-            }
-            count += 1;
-        }
-        Ok(count)
+    /// Makes the size limit count only the stores, as a server's limits do.
+    #[cfg(feature = "internals")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_stores(mut self) -> Self {
+        self.size_rule = SizeRule::Stores;
+        self
+    }
+
+    /// Returns whether this is the result of [`Retention::of_stores`].
+    #[cfg(feature = "internals")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_of_stores(&self) -> bool {
+        self.size_rule == SizeRule::Stores
     }
 
     pub(crate) fn is_unlimited(&self) -> bool {

@@ -123,11 +123,15 @@ impl<B: Backend> Segment<B> {
     fn of(
         base: Offset,
         next: Offset,
-        store: StoreFile<B::File>,
-        index: Index<B::File>,
+        mut store: StoreFile<B::File>,
+        mut index: Index<B::File>,
         options: &Options,
         index_verified: bool,
     ) -> Self {
+        store.mapped_to_max = options.prepared_store_bytes_max();
+        if let Some(size) = options.chosen_segment_size {
+            index.limit_to(size.index_bytes);
+        }
         // An estimate: the number of entries if all frames have the smallest size. Gaps, and batches that are larger
         // than a segment, can need more.
         let entries = options.segment_bytes_max / FRAME_BYTES_MIN + 1;

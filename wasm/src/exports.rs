@@ -217,6 +217,22 @@ extern "C" fn proglog_retained_from(
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn proglog_limit_disk(
+    handle: i32,
+    bytes_max: i64,
+    age_max_ms: i64,
+    now_ms: i64,
+    how: i32,
+) -> i64 {
+    number(|session| session.limit_disk(handle, bytes_max, age_max_ms, now_ms, how))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_disk_bytes(handle: i32) -> i64 {
+    number(|session| session.disk_bytes(handle))
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn proglog_first_since(handle: i32, timestamp_ms: i64) -> i64 {
     number(|session| session.first_since(handle, timestamp_ms))
 }
@@ -336,8 +352,8 @@ extern "C" fn proglog_set_retention(bytes_max: i64, age_max_ms: i64) -> i64 {
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn proglog_retain(handle: i32, is_whole: i32) -> i32 {
-    number(|session| session.retain(handle, is_whole != 0))
+extern "C" fn proglog_retain(handle: i32, how: i32) -> i32 {
+    number(|session| session.retain(handle, how))
 }
 
 #[unsafe(no_mangle)]

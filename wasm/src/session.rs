@@ -475,7 +475,8 @@ impl<S: Storage> Session<S> {
         self.hold_json(&compacted)
     }
 
-    /// Calls [`Log::enforce_retention_with`]. A limit of 0 means no limit. `now_ms` 0 means that the time is unknown.
+    /// Calls [`Log::enforce_retention_with`], with a size limit that counts only stores. A limit of 0 means no limit.
+    /// `now_ms` 0 means that the time is unknown.
     ///
     /// # Errors
     ///
@@ -488,7 +489,7 @@ impl<S: Storage> Session<S> {
         now_ms: i64,
     ) -> Result<(), Box<Failure>> {
         let log = log(&self.logs, handle)?;
-        let retention = retention(bytes_max, age_max_ms)?;
+        let retention = retention(bytes_max, age_max_ms)?.of_stores();
         Ok(log.enforce_retention_with(&retention, set("now_ms", now_ms)?)?)
     }
 
@@ -501,7 +502,7 @@ impl<S: Storage> Session<S> {
         Ok(log(&self.logs, handle)?.roll()?)
     }
 
-    /// Calls [`Log::retained_from`]. A limit of 0 means no limit. `now_ms` 0 means that the time is unknown.
+    /// Calls [`Log::retained_from`], with the arguments of [`Session::enforce_retention`].
     ///
     /// # Errors
     ///
@@ -514,7 +515,7 @@ impl<S: Storage> Session<S> {
         now_ms: i64,
     ) -> Result<i64, Box<Failure>> {
         let log = log(&self.logs, handle)?;
-        let retention = retention(bytes_max, age_max_ms)?;
+        let retention = retention(bytes_max, age_max_ms)?.of_stores();
         result(log.retained_from(&retention, set("now_ms", now_ms)?)?)
     }
 

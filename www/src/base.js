@@ -55,7 +55,7 @@ import { SHIP_OPTIONS, ship } from "./ship.js";
  * How much of a log is kept. There is no limit by default.
  *
  * @typedef {object} Retention
- * @property {number} [bytesMax] the maximum total size of the store files
+ * @property {number} [bytesMax] how many bytes the log may take, as `diskBytes` counts them
  * @property {number} [ageMaxMs] how long records are kept, in milliseconds. Whole segments are removed, so a record may
  *   be kept up to a quarter longer
  * @property {number} [nowMs] the current time, in milliseconds since 1970; `Date.now()` by default
@@ -486,9 +486,9 @@ export class LogBase {
   }
 
   /**
-   * Removes the oldest segments while the log is larger than `bytesMax`, or while they are older than `ageMaxMs`.
-   * Call it regularly: it also ends the active segment early, so that a later call can remove it. If `bytesMax` is below
-   * the segment size, such a segment with more than a quarter of it stays until newer records fill the limit.
+   * Removes the oldest segments to keep the log within `bytesMax`, or while they are older than `ageMaxMs`.
+   * Call it regularly: it also ends the active segment early, so that a later call can remove it. A segment stays until
+   * newer records fill three quarters of `bytesMax`, unless you have set a `segmentBytesMax` within that limit.
    * The time is trusted, even after a long pause. Pass `nowMs` if you have a better clock than the device's.
    *
    * @param {Retention} retention
@@ -520,6 +520,15 @@ export class LogBase {
    */
   verify() {
     return this.#read("verify");
+  }
+
+  /**
+   * Returns how many bytes the log takes: its stores and indexes with their preallocated space, in blocks of 4 KiB.
+   *
+   * @returns {Promise<number>}
+   */
+  diskBytes() {
+    return this.#read("diskBytes");
   }
 
   /**

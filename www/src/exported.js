@@ -14,6 +14,8 @@ import { check, openHandle, unpack, withBytes } from "./exports.js";
  */
 
 const DAY_MS = 24 * 60 * 60 * 1000;
+/** Tells `limit_disk` that it is called again and again. */
+const REGULARLY = 2;
 /** The protobuf tags of a record's fields `value` and `timestamp_ms`. */
 const VALUE_TAG = 0x0a;
 const TIMESTAMP_TAG = 0x28;
@@ -134,11 +136,11 @@ export class ExportedLog {
 
   /** @param {import("./base.js").Retention} options */
   enforceRetention({ bytesMax = 0, ageMaxMs = 0, nowMs = Date.now() }) {
-    this.#number("enforce_retention", toInteger(bytesMax), toInteger(ageMaxMs), toInteger(nowMs));
+    this.#number("limit_disk", toInteger(bytesMax), toInteger(ageMaxMs), toInteger(nowMs), REGULARLY);
   }
 
-  roll() {
-    this.#number("roll");
+  diskBytes() {
+    return Number(this.#number("disk_bytes"));
   }
 
   sync() {

@@ -30,8 +30,8 @@ import { MEMORY_ADVICE, ProglogError } from "./error.js";
  * @property {(handle: number, offset: bigint) => number} truncate_after
  * @property {(handle: number) => number} reset
  * @property {(handle: number, memoryBytesMax: bigint, tombstonesKeptMs: bigint, nowMs: bigint) => bigint} compact
- * @property {(handle: number, bytesMax: bigint, ageMaxMs: bigint, nowMs: bigint) => number} enforce_retention
- * @property {(handle: number) => number} roll
+ * @property {(handle: number, bytesMax: bigint, ageMaxMs: bigint, nowMs: bigint, how: number) => bigint} limit_disk
+ * @property {(handle: number) => bigint} disk_bytes
  * @property {(handle: number) => number} sync
  * @property {(handle: number) => number} close
  * @property {(handle: number) => bigint} lowest_offset

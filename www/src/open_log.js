@@ -3,7 +3,6 @@
 import { Appended } from "./appended.js";
 import { ProglogError, sendError } from "./error.js";
 import { reported } from "./report.js";
-import { bytesToKeep, rollEarly } from "./retention.js";
 import { wholeBatches } from "./shipment.js";
 import { Sources } from "./sources.js";
 import { newBlob } from "./support.js";
@@ -17,7 +16,7 @@ import * as tar from "./tar.js";
  *
  * @typedef {object} OpenCall
  * @property {string} name
- * @property {{ durability?: string } & import("./retention.js").Limits} options
+ * @property {{ durability?: string, segmentBytesMax?: number, indexBytesMax?: number }} options
  * @property {Blob | undefined} [tar]
  * @property {import("./sequences.js").Sequences} [sequences] what a leader remembers from one opening to the next
  */
@@ -54,7 +53,6 @@ export class OpenLog {
   #name;
   #sources;
   #synced;
-  #options;
   #sequences;
   /** Changes whenever records may have been removed. Random, so that it also differs between leaders. */
   #revision = Math.random();
@@ -97,7 +95,6 @@ export class OpenLog {
    */
   constructor(name, files, open, log, sources, options, sequences) {
     const { durability = "synced" } = options;
-    this.#options = options;
     this.#sequences = sequences;
     this.#name = name;
     this.#files = files;
@@ -247,13 +244,11 @@ export class OpenLog {
 
   /** @param {import("./base.js").Retention} retention */
   enforceRetention(retention) {
-    const { bytesMax = 0 } = retention;
-    return this.#trim(() => {
-      // The module's call also rejects an invalid limit.
-      if (!Number.isSafeInteger(bytesMax) || bytesMax <= 0) return this.#log.enforceRetention(retention);
-      this.#log.enforceRetention({ ...retention, bytesMax: bytesToKeep(this.#log, this.#options, bytesMax) });
-      rollEarly(this.#log, this.#options, bytesMax);
-    });
+    return this.#trim(() => this.#log.enforceRetention(retention));
+  }
+
+  diskBytes() {
+    return this.#log.diskBytes();
   }
 
   recoveryReport() {

@@ -2,7 +2,7 @@
 // compaction, retention, conflicts, and the module's exports.
 
 import assert from "node:assert/strict";
-import { mkdirSync, readFileSync, readdirSync } from "node:fs";
+import { mkdirSync, readFileSync, readdirSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { after, test } from "node:test";
 
@@ -117,26 +117,35 @@ test("compaction removes obsolete records, and retention old ones", async () => 
 const recordsIn = (log) => Number(log.nextOffset - log.lowestOffset);
 const TEN_KB = { value: "x".repeat(9950), timestampMs: 0 };
 
-test("regular retention keeps a log near a limit below the size of a segment", async () => {
-  const log = await Log.open(join(scratch.path, "regular"));
-  for (let n = 1; n <= 12; n++) {
-    await log.appendBatch([TEN_KB]);
-    await log.enforceRetention({ bytesMax: 55_000 });
-    assert.equal(recordsIn(log), Math.min(n, 5));
+test("regular retention keeps a directory between three quarters and nine eighths of its limit", async () => {
+  const bytesMax = 1 << 20;
+  for (const [bytes, records] of [[40, 100], [40, 1400], [9950, 1]]) {
+    const path = join(scratch.path, `regular-${bytes}-${records}`);
+    const used = () => readdirSync(path).reduce((sum, name) => sum + statSync(join(path, name)).size, 0);
+    const log = await Log.open(path);
+    for (let n = 0; n * records * (bytes + 40) < 3 * bytesMax; n++) {
+      await log.appendBatch(Array(records).fill("x".repeat(bytes)));
+      assert.ok(used() <= (bytesMax * 9) / 8, `${used()}`);
+      await log.enforceRetention({ bytesMax });
+      const known = await log.diskBytes();
+      assert.ok(known >= used() - 100 && known <= bytesMax, `${known}, ${used()}`);
+      assert.ok(log.lowestOffset === 0n || known >= (bytesMax * 3) / 4, `${known}`);
+    }
+    assert.ok(log.lowestOffset > 0n);
+    await log.close();
   }
-  await log.close();
 });
 
-test("an oversized segment that retention has rolled stays until newer records fill the limit", async () => {
+test("an oversized segment stays until newer records fill three quarters of the limit", async () => {
   const kept = [];
-  for (const records of [40, 0, 1, 4, 1]) {
+  for (const records of [40, 0, 1, 3, 1]) {
     const log = await Log.open(join(scratch.path, "oversized"));
     await log.appendBatch(Array(records).fill(TEN_KB));
     await log.enforceRetention({ bytesMax: 55_000 });
     kept.push(recordsIn(log));
     await log.close();
   }
-  assert.deepEqual(kept, [40, 40, 41, 45, 5]);
+  assert.deepEqual(kept, [40, 40, 41, 44, 5]);
 });
 
 test("a limit that has room for a segment holds after each call, however rare the calls are", async () => {
@@ -149,14 +158,12 @@ test("a limit that has room for a segment holds after each call, however rare th
   await log.close();
 });
 
-test("retention does not spare a segment that was full", async () => {
-  for (const [name, limit] of Object.entries({ segmentBytesMax: 45_000, indexBytesMax: 4 * 12 })) {
-    const log = await Log.open(join(scratch.path, name), { [name]: limit });
-    for (let n = 0; n < 2; n++) await log.appendBatch(Array(3).fill(TEN_KB));
-    await log.enforceRetention({ bytesMax: 55_000 });
-    assert.equal(recordsIn(log), 3, name);
-    await log.close();
-  }
+test("retention does not spare a segment of a size that was chosen within the limit", async () => {
+  const log = await Log.open(join(scratch.path, "chosen"), { segmentBytesMax: 45_000 });
+  for (let n = 0; n < 2; n++) await log.appendBatch(Array(3).fill(TEN_KB));
+  await log.enforceRetention({ bytesMax: 55_000 });
+  assert.equal(recordsIn(log), 3);
+  await log.close();
 });
 
 test("a conflict has the offsets and sequences that a caller needs to continue", async () => {

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::{CHUNK, ENTRY, ENTRY_BYTES, decode_entry, encode_entry};
-use crate::{error::BoxedError, memory};
+use crate::{error::BoxedError, memory, storage::unreadable::BLOCK_BYTES};
 
 /// The minimum number of entries in a hole. A smaller hole would save almost no disk space.
 const ENTRIES_MIN: u64 = 1024;
@@ -49,6 +49,15 @@ impl Holes {
             }
         }
         Ok(Self(holes))
+    }
+
+    /// Returns the size of the whole blocks within the holes.
+    pub(super) fn bytes(&self) -> u64 {
+        let blocks = self.0.iter().map(|(hole, _)| {
+            let first = (hole.start * ENTRY_BYTES).div_ceil(BLOCK_BYTES);
+            (hole.end * ENTRY_BYTES / BLOCK_BYTES).saturating_sub(first)
+        });
+        blocks.sum::<u64>() * BLOCK_BYTES
     }
 
     /// Returns entry `n`, if it is in a hole.

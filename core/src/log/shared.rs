@@ -112,10 +112,7 @@ impl<B: Backend> Shared<B> {
         read_only: bool,
     ) -> Result<Arc<Self>, BoxedError> {
         options.check()?;
-        let reduced = options
-            .reduced_segment_bytes()
-            .filter(|_| cfg!(not(target_os = "unknown")));
-        options.segment_bytes_max = reduced.unwrap_or(options.segment_bytes_max);
+        options.fit_segments();
         let read_only = read_only || backend.is_read_only();
         let opened = if read_only {
             #[cfg(not(target_family = "wasm"))]
@@ -141,7 +138,7 @@ impl<B: Backend> Shared<B> {
         let reader = Arc::new(Reader::new(&commit));
         let truncator = Arc::new(Truncator::new(&commit, &outbox, opened.has_kept_files));
         let producers = Arc::new(Producers::new(&reader, &writer));
-        let retainer = Arc::new(Retainer::new(&truncator, &reader, reduced.is_some()));
+        let retainer = Arc::new(Retainer::new(&truncator, &reader));
         let scheduler = Arc::new(Scheduler::new(&retainer, &commit));
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
         let space = Arc::new(DiskSpace::new(&scheduler, &truncator, &outbox));
@@ -164,6 +161,7 @@ impl<B: Backend> Shared<B> {
                 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
                 &space,
                 &scheduler,
+                &retainer,
                 &producers,
                 &commit,
             ),

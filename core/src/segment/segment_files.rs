@@ -324,6 +324,25 @@ impl<F: BackendFile> SegmentFiles<F> {
         self.store_bytes() + self.index.entries() * ENTRY_BYTES
     }
 
+    /// Returns the disk space that the index entries take.
+    pub(crate) fn index_disk_bytes(&self) -> Result<u64, BoxedError> {
+        let bytes = self.index.entries() * ENTRY_BYTES;
+        // Windows and a browser's quota charge for holes. Finding them reads the index, so do that only if it is mostly gaps.
+        if cfg!(any(windows, target_os = "unknown")) || bytes <= self.store_bytes() {
+            return Ok(bytes);
+        }
+        Ok(bytes.saturating_sub(self.index.bytes_in_holes()?))
+    }
+
+    /// Returns how many bytes the store's file and the index's file have after their contents.
+    pub(crate) fn unused_bytes(&self) -> Result<(u64, u64), BoxedError> {
+        let index_bytes = self.index.file_bytes()?.unwrap_or(0);
+        Ok((
+            self.store.file_bytes()?.saturating_sub(self.store_bytes()),
+            index_bytes.saturating_sub(self.index.entries() * ENTRY_BYTES),
+        ))
+    }
+
     /// Returns the position of a record according to the index.
     #[inline]
     pub(crate) fn position(&self, offset: Offset) -> Result<u64, BoxedError> {

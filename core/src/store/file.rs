@@ -55,6 +55,8 @@ pub(crate) struct StoreFile<F> {
     final_to_max: AtomicU64,
     /// Length that the file is expected to reach, in bytes. The file is mapped up to this length.
     bytes_max: AtomicU64,
+    /// Mapping for writes must not extend the file beyond this position.
+    pub(crate) mapped_to_max: u64,
     /// Position up to which the file was filled with zeros or is reserved for the writer's frames. `u64::MAX` means
     /// that no more zeros may be written.
     prepared: Mutex<u64>,
@@ -97,6 +99,7 @@ impl<F: BackendFile> StoreFile<F> {
             is_recovering: false.into(),
             final_to_max: u64::MAX.into(),
             bytes_max: length.into(),
+            mapped_to_max: u64::MAX,
             prepared: Mutex::new(length),
             next_tail: Mutex::default(),
             unsynced: false.into(),
@@ -569,10 +572,10 @@ impl<F: BackendFile> StoreFile<F> {
         }
         // Limit the mapping to about the segment's maximum size, because zeros beyond it would be wasted.
         let room = self.bytes_max.load(Relaxed).saturating_sub(start);
-        let bytes = match usize::try_from(room) {
-            Ok(0) => return,
-            Ok(room) => bytes.min(room.saturating_add(PREPARED_AT_A_TIME)),
-            Err(_) => bytes,
+        let bytes = match (usize::try_from(room), self.mappable_bytes(start, bytes)) {
+            (Ok(0), _) | (_, 0) => return,
+            (Ok(room), bytes) => bytes.min(room.saturating_add(PREPARED_AT_A_TIME)),
+            (Err(_), bytes) => bytes,
         };
         // Ignore errors. The writer will try to map the memory itself and will handle the error.
         let mapped = self.file().and_then(|file| file.map_tail(start, bytes));
@@ -588,6 +591,12 @@ impl<F: BackendFile> StoreFile<F> {
             // otherwise wait for the page faults, and lose a sixth of its speed.
             pages.populate_while(old_bytes, || self.next_tail().is_some());
         }
+    }
+
+    /// Returns how many of `bytes` bytes from `start` on may be mapped for writing.
+    pub(super) fn mappable_bytes(&self, start: u64, bytes: usize) -> usize {
+        let room = self.mapped_to_max.saturating_sub(start);
+        usize::try_from(room).map_or(bytes, |room| room.min(bytes))
     }
 
     /// Returns the position up to which the file is filled with zeros or reserved for frames, or `u64::MAX` if no more

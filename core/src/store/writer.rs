@@ -225,7 +225,10 @@ impl StoreWriter {
         if let Some(tail) = self.mapped_ahead(store) {
             return Ok(Some(tail));
         }
-        let bytes = self.mapped_bytes;
+        let bytes = store.mappable_bytes(self.end, self.mapped_bytes);
+        if bytes < LARGE_BYTES {
+            return Ok(None);
+        }
         self.mapped_bytes = (bytes * 2).clamp(*MAPPED_BYTES.start(), *MAPPED_BYTES.end());
         // Hold the lock while mapping. Otherwise another thread could write zeros further on and leave a hole in the
         // file before them, which mapping would not fill.

@@ -56,7 +56,11 @@ fn the_lowest_segments_go_while_there_are_too_many_bytes() -> Result<()> {
             assert!(sealed <= bytes_max, "{bytes_max}: {sealed}");
             // Retention removed no more than necessary: keeping one more segment would exceed `bytes_max`.
             if log.lowest_offset() > Offset(0) {
-                assert!(sealed + 10 * 70 > bytes_max, "{bytes_max}: {sealed}");
+                let indexes = 12 * log.next_offset().since(log.lowest_offset());
+                assert!(
+                    sealed + indexes + 10 * 90 > bytes_max,
+                    "{bytes_max}: {sealed}"
+                );
             }
             assert!(active > 0);
             assert_eq!(log.next_offset(), Offset(n + 1));
@@ -85,9 +89,10 @@ fn as_many_bytes_as_are_kept_are_kept() -> Result<()> {
     let files = MemoryBackend::new();
     let log = Log::open_on(files.clone(), options(Retention::new()))?;
     append(&log, 35)?;
-    let all: u64 = bytes(&log).iter().sum();
+    let all = bytes(&log).iter().sum::<u64>() + 35 * 12;
     log.close()?;
-    for (bytes_max, lowest) in [(all, 0), (all - 1, 10)] {
+    // Under so small a limit, each of the eight files is rounded up to 10 or 11 bytes.
+    for (bytes_max, lowest) in [(all + 8 * 11, 0), (all - 1, 10)] {
         let kept = options(Retention::new().bytes_max(bytes_max));
         let log = Log::open_on(files.clone(), kept)?;
         log.enforce_retention()?;
@@ -354,7 +359,7 @@ fn a_log_that_gets_little_lets_go_of_its_oldest_records_too() -> Result<()> {
 fn what_was_compacted_counts_as_small_as_it_is() -> Result<()> {
     let log = Log::open_on(
         MemoryBackend::new(),
-        options(Retention::new().bytes_max(2500)),
+        options(Retention::new().bytes_max(3200)),
     )?;
     for _ in 0..30 {
         log.append(NewRecord::new(&[7; 40]).key("k"))?;

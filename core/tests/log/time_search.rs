@@ -7,7 +7,7 @@ use std::sync::{
 
 use proglog::{
     Drafts, Durability, Log, NewRecord, Offset, Options, Result, maintain::Compaction,
-    storage::MemoryBackend,
+    storage::MemoryBackend, testing::FaultBackend,
 };
 
 use super::{hooked::Hooked, small_logs::segments_of};
@@ -162,6 +162,23 @@ fn only_the_first_search_after_a_wrong_time_reads_the_segments_that_it_skips() -
         was_read.store(false, Relaxed);
         assert_eq!(log.first_since(185)?, Offset(185));
         assert_eq!(was_read.load(Relaxed), is_first);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_search_reads_the_segments_that_a_compaction_has_emptied_only_once() -> Result<()> {
+    let files = FaultBackend::new();
+    let options = segments_of(1).open_segments_max(std::num::NonZero::<u8>::MIN);
+    let log = Log::open_on(files.clone(), options)?;
+    for n in 0..50 {
+        log.append(at(1000 + n).key("kitchen"))?;
+    }
+    log.compact(&Compaction::new())?;
+    let first = log.first_since(1025)?;
+    (0..49).for_each(|base| files.fail_reads(&format!("{base}.store"), 0..1));
+    for timestamp_ms in [1005, 1025, 1045] {
+        assert_eq!(log.first_since(timestamp_ms)?, first);
     }
     Ok(())
 }

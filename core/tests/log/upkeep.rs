@@ -277,9 +277,9 @@ fn a_verification_skips_what_is_removed_meanwhile() -> Result<()> {
 }
 
 #[test]
-fn without_threads_an_append_removes_at_most_sixteen_segments() -> Result<()> {
+fn without_threads_an_append_leaves_a_long_backlog_to_later_ones() -> Result<()> {
     let scene = Scene::new(options().retention(Retention::new().bytes_max(1)));
-    for lowest in [16, 32, SEGMENTS + 2] {
+    for lowest in [32, SEGMENTS + 1] {
         scene.log.append("new")?;
         assert_eq!(stores(&scene.files)[0], lowest);
     }
@@ -339,7 +339,10 @@ fn interval_syncs_and_awaited_appends_do_not_wait_for_retention() -> Result<()> 
         }
         1
     });
-    let options = options()
+    // Each segment gets one record, and all are far too small to make an append wait for room.
+    let options = Options::new()
+        .segment_bytes_max(10_000)
+        .index_bytes_max(12)
         .retention(Retention::new().bytes_max(1).age_max(NEVER))
         .clock(clock)
         .sync_interval(Duration::from_millis(1));

@@ -16,5 +16,6 @@ mod retention;
 mod retries;
 mod round_trip;
 mod scans;
+mod size_limit;
 mod sync_interval;
 mod times;

@@ -77,7 +77,7 @@ fn the_size_limit_holds_if_segments_end_before_they_are_full() {
 fn a_limit_below_the_default_segment_size_needs_no_other_option() {
     // The limit, the size of a record, and the bytes that may stay.
     for (limit, bytes, kept) in [
-        (100_000, 1000, 85_000..113_000),
+        (100_000, 1000, 70_000..100_000),
         (100_000, 110_000, 100_000..230_000),
         (1000, 100, 1000..8200),
     ] {
@@ -101,16 +101,16 @@ fn a_large_segment_stays_until_newer_records_fill_a_small_limit() {
         let fill =
             |records| move |log: &dyn Engine| (0..records).for_each(|_| _ = append(log, 1000));
         let large = run(subject, &Options::new(), fill(500))[0];
-        assert_eq!(run(subject, &limited(100_000), fill(90))[0], large);
+        assert_eq!(run(subject, &limited(100_000), fill(60))[0], large);
         run(subject, &limited(100_000), |log| {
             let retention = Retention::new().bytes_max(100_000);
             assert_eq!(log.retained_from(&retention, None).unwrap(), Offset(0));
             log.enforce_retention_with(&retention, None).unwrap();
         });
         assert_eq!(run(subject, &limited(100_000), |_| ())[0], large);
-        let stores = run(subject, &limited(100_000), fill(30));
+        let stores = run(subject, &limited(100_000), fill(40));
         assert!(
-            (85_000..113_000).contains(&stores.iter().sum::<u64>()),
+            (70_000..100_000).contains(&stores.iter().sum::<u64>()),
             "{stores:?}"
         );
     });
@@ -119,7 +119,7 @@ fn a_large_segment_stays_until_newer_records_fill_a_small_limit() {
 #[test]
 fn other_limits_do_not_change_the_size_of_segments() {
     for options in [
-        limited(64 << 20),
+        limited(2 << 30),
         limited(100_000).segment_bytes_max(32 << 20),
     ] {
         for_each_engine(|subject| {

@@ -1,10 +1,11 @@
-//! Lets a log enforce its own retention. The module imports no clock, so the host stores the time in its memory.
+//! Limits the disk space of a log, and lets it enforce its own retention.
+//! The module imports no clock, so the host stores the time in its memory.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use proglog::{Clock, Options, Retention};
+use proglog::{Clock, Error, Options, Retention};
 
-use super::{Failure, Session, log, native_host::require_support, retention};
+use super::{Failure, Session, log, native_host::require_support, result, retention, set};
 use crate::Storage;
 
 /// The milliseconds since 1970, and since any fixed moment on a monotonic clock. The host writes them between calls.
@@ -23,19 +24,55 @@ impl<S: Storage> Session<S> {
         Ok((TIMES.as_ptr().expose_provenance() as u64).cast_signed())
     }
 
-    /// Removes a few of the segments that the log's retention no longer keeps, and returns 1 if more may be left. With
-    /// `is_whole`, calls [`proglog::Log::enforce_retention`] instead.
+    /// Enforces the log's own retention. With `how` 0, removes a few segments as the log would by itself, and returns 1
+    /// if more may be left. With 1, calls [`proglog::Log::enforce_retention`]. With 2, does a few removals of that call.
+    ///
+    /// # Errors
+    ///
+    /// An argument is invalid, or the log returns an error.
+    pub fn retain(&self, handle: i32, how: i32) -> Result<i32, Box<Failure>> {
+        require_support()?;
+        let log = log(&self.logs, handle)?;
+        Ok(match how {
+            0 | 2 => log.enforce_retention_briefly(how == 2)?.into(),
+            1 => log.enforce_retention().map(|()| 0)?,
+            _ => return Err(unknown_how()),
+        })
+    }
+
+    /// Like [`Session::enforce_retention`], but the size limit counts all files. Returns the lowest offset that is left.
+    /// With `how` 0, only predicts that. With 1, removes segments. With 2, also keeps the next ones small for the limit.
+    ///
+    /// # Errors
+    ///
+    /// An argument is invalid, or the log returns an error.
+    pub fn limit_disk(
+        &self,
+        handle: i32,
+        bytes_max: i64,
+        age_max_ms: i64,
+        now_ms: i64,
+        how: i32,
+    ) -> Result<i64, Box<Failure>> {
+        let log = log(&self.logs, handle)?;
+        let (retention, now_ms) = (retention(bytes_max, age_max_ms)?, set("now_ms", now_ms)?);
+        match how {
+            0 => return result(log.retained_from(&retention, now_ms)?),
+            1 => log.enforce_retention_with(&retention, now_ms)?,
+            2 => log.enforce_retention_regularly(retention, now_ms)?,
+            _ => return Err(unknown_how()),
+        }
+        result(log.lowest_offset())
+    }
+
+    /// Returns [`proglog::Log::disk_bytes`].
     ///
     /// # Errors
     ///
     /// The handle is invalid, or the log returns an error.
-    pub fn retain(&self, handle: i32, is_whole: bool) -> Result<i32, Box<Failure>> {
-        require_support()?;
-        let log = log(&self.logs, handle)?;
-        Ok(match is_whole {
-            true => log.enforce_retention().map(|()| 0)?,
-            false => log.enforce_retention_briefly()?.into(),
-        })
+    pub fn disk_bytes(&self, handle: i32) -> Result<i64, Box<Failure>> {
+        let bytes = log(&self.logs, handle)?.disk_bytes()?;
+        Ok(bytes.try_into().unwrap_or(i64::MAX))
     }
 
     /// Returns [`proglog::Log::clock_ahead`] in milliseconds, or 0 if the clock is trusted.
@@ -48,6 +85,10 @@ impl<S: Storage> Session<S> {
         let ahead = log(&self.logs, handle)?.clock_ahead().unwrap_or_default();
         Ok(ahead.as_millis().try_into().unwrap_or(i64::MAX))
     }
+}
+
+fn unknown_how() -> Box<Failure> {
+    Error::InvalidArgument("`how` is unknown; give 0, 1 or 2".to_owned()).into()
 }
 
 /// Adds the retention to a log's options, and the host's clocks if it has an age limit.

@@ -90,7 +90,11 @@ impl<B: Backend> Log<B> {
             .directory
             .require_space(REMOVE_RECORDS, copy_bytes.unwrap_or_default())?;
         loop {
-            let entry = self.sealed_entry_of(offset)?;
+            let Some(entry) = self.sealed_entry_of(offset)? else {
+                // Wait until the truncation has removed the files.
+                self.was_truncated(offset, truncations)?;
+                return Ok(is_set_aside);
+            };
             let name = store_name(entry.base);
             let store = shared.directory.backend().open(&name, Access::Read);
             let has_copy = match store.and_then(|store| store.is_shared()) {
@@ -193,10 +197,13 @@ impl<B: Backend> Log<B> {
                 },
                 Err(e) => return Err(e),
                 Ok(_) => {
-                    let (entry, mut should_remove) = (self.sealed_entry_of(offset)?, |other| {
+                    let Some(entry) = self.sealed_entry_of(offset)? else {
+                        continue;
+                    };
+                    let mut should_remove = |other| {
                         let gap = gap_from(other).filter(|gap| gap.first <= other && other < end);
                         gap.map(|gap| gap.cause)
-                    });
+                    };
                     let rewritten = match shared.truncator.lowest_truncation(&truncations)? {
                         Some(_) => None,
                         None => finish(shared.rewriter.rewrite(&entry, &mut should_remove))?,
@@ -218,15 +225,19 @@ impl<B: Backend> Log<B> {
         Ok(removed)
     }
 
-    /// Seals and returns the segment that holds `offset`. Only sealed segments can be rewritten.
-    fn sealed_entry_of(&self, offset: Offset) -> Result<Arc<SegmentEntry<B>>, BoxedError> {
+    /// Seals and returns the segment that holds `offset`. Only sealed segments can be rewritten. Returns `None` if it
+    /// was removed from the front of the log, as retention can do at any moment.
+    fn sealed_entry_of(&self, offset: Offset) -> Result<Option<Arc<SegmentEntry<B>>>, BoxedError> {
         loop {
             self.shared.commit.seal_segment_of(offset)?;
             let list = self.shared.segments.list_owned();
+            if offset < list.lowest() {
+                return Ok(None);
+            }
             let entry = list.entry_holding(offset)?;
             // A truncation may have made the segment active again.
             if entry.next.is_some() {
-                return Ok(Arc::clone(entry));
+                return Ok(Some(Arc::clone(entry)));
             }
         }
     }

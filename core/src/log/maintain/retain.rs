@@ -4,17 +4,22 @@ use std::time::Duration;
 
 #[cfg(doc)]
 use crate::{Error, Options, Record};
-use crate::{Log, Offset, Result, Retention, log::shared::retries::Retries, storage::Backend};
+use crate::{
+    Log, Offset, Result, Retention,
+    error::BoxedError,
+    log::shared::{retries::Retries, segments::SegmentList},
+    storage::{Backend, unreadable::BLOCK_BYTES},
+};
 
 /// # Retention
 impl<B: Backend> Log<B> {
     /// Removes the segments that [`Options::retention`] no longer keeps, the lowest first, as [`Log::truncate_before`]
     /// does. The log does this by itself after a segment has ended, at the latest when it is closed. A log opened by
     /// `Log::open` also does it from time to time, because records get older even if nothing is appended. Appends
-    /// continue meanwhile.
+    /// continue meanwhile, unless the size limit has no room for their next segment.
     ///
-    /// After [`Log::open_on`] there is no thread for this. The append that begins a segment then removes up to 16
-    /// segments, or none while another thread removes or verifies segments. Later ones, or the close, remove the rest.
+    /// After [`Log::open_on`] there is no thread for this. The append that begins a segment then removes a few
+    /// segments. Later ones, or the close, remove the rest.
     ///
     /// The age of a record counts from the time when [the log received it](Record::appended_ms). If the clock is more
     /// than a day ahead of the expected time, it may be wrong, and the log waits before it trusts the clock: see
@@ -46,7 +51,8 @@ impl<B: Backend> Log<B> {
 
     /// Removes segments like [`Log::enforce_retention`], but applies `retention` instead of [`Options::retention`].
     /// `now_ms` is the current time in milliseconds since 1970-01-01 UTC; `None` takes it from [`Options::clock`]. The
-    /// time is trusted, however far ahead it is.
+    /// time is trusted, however far ahead it is. Unless the size limit is the log's own, segments are removed until the
+    /// files fit, or only the active one is left.
     ///
     /// # Errors
     ///
@@ -96,27 +102,91 @@ impl<B: Backend> Log<B> {
     /// ```
     pub fn retained_from(&self, retention: &Retention, now_ms: Option<u64>) -> Result<Offset> {
         let now_ms = now_ms.or_else(|| self.shared.directory.options().clock.now_ms());
+        let retainer = &self.shared.retainer;
+        self.measure(&|list| {
+            let from = retainer.retained_from(list, retention, now_ms, usize::MAX);
+            from.map(|it| it.0)
+        })
+        .map(Offset)
+    }
+
+    /// Returns how many bytes the log takes on the disk: its stores and indexes with their preallocated space, each
+    /// rounded up to blocks of 4 KiB. [`Retention::bytes_max`](Retention::bytes_max()) limits this number. Other files
+    /// in the directory do not count, such as those that a repair has kept.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Io`].
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # use proglog::{Log, Options, storage::MemoryBackend};
+    /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+    /// log.append(&[7; 100_000])?;
+    /// assert!(log.disk_bytes()? > 100_000);
+    /// # Ok::<(), proglog::Error>(())
+    /// ```
+    pub fn disk_bytes(&self) -> Result<u64> {
+        self.measure(&|list| self.shared.retainer.disk_bytes(list, Some(BLOCK_BYTES)))
+    }
+
+    /// Calls `ask` with the list of segments, and again if it fails because the list has changed.
+    fn measure(&self, ask: &dyn Fn(&SegmentList<B>) -> Result<u64, BoxedError>) -> Result<u64> {
         self.shared.status.check_owner()?;
         let (shared, mut retries) = (&self.shared, Retries::default());
         loop {
             let list = shared.segments.list_owned();
-            match shared
-                .retainer
-                .retained_from(&list, retention, now_ms, usize::MAX)
-            {
+            match ask(&list) {
                 Err(e) if shared.reader.should_retry(&list, Some(&e), &mut retries)? => {}
                 found => return Ok(found?),
             }
         }
     }
 
-    /// Removes a few expired segments, as an append does, and returns whether another call may remove more. Only the
-    /// wasm module uses this.
+    /// Like [`Log::enforce_retention_with`], for a user who calls it again and again in place of giving the log its own
+    /// retention. It keeps the segments and the preallocated space small enough for the size limit. Only the wasm module
+    /// uses this.
     #[cfg(feature = "internals")]
     #[doc(hidden)]
-    pub fn enforce_retention_briefly(&self) -> Result<bool> {
+    pub fn enforce_retention_regularly(
+        &self,
+        mut retention: Retention,
+        now_ms: Option<u64>,
+    ) -> Result<()> {
+        use crate::options::size_limit::{SegmentSize, SizeRule};
+        /// With less, each preallocation would cost more than it saves.
+        const PREPARED_BYTES_MIN: u64 = 32 << 10;
+
+        retention.size_rule = SizeRule::Regular;
+        self.enforce_retention_with(&retention, now_ms)?;
+        let Some(bytes_max) = retention.bytes_max else {
+            return Ok(());
+        };
+        let directory = &self.shared.directory;
+        let size = SegmentSize::for_limit(bytes_max, directory.options());
+        let prepared_max = (size.bytes() / 2).max(PREPARED_BYTES_MIN);
+        directory.limit_preallocation(prepared_max);
+        let active = (self.shared.segments).open(self.shared.segments.list().active())?;
+        let is_due = active.file_bytes() >= size.bytes() || active.unused_bytes()?.0 > prepared_max;
+        if !is_due || directory.options().segment_bytes_max <= size.store_bytes {
+            return Ok(());
+        }
+        drop(active);
+        match self.roll().map_err(BoxedError::from) {
+            // Retention is the way to free space, so it must succeed on a full disk, also after a failed write.
+            Err(e) if e.is_disk_full() || matches!(*e, crate::Error::Poisoned { .. }) => Ok(()),
+            rolled => Ok(rolled?),
+        }
+    }
+
+    /// Removes a few expired segments, as an append does, and returns whether another call may remove more. Set
+    /// `is_requested` for a step of [`Log::enforce_retention`]. Only the wasm module uses this.
+    #[cfg(feature = "internals")]
+    #[doc(hidden)]
+    pub fn enforce_retention_briefly(&self, is_requested: bool) -> Result<bool> {
         let (retainer, lowest) = (&self.shared.retainer, self.lowest_offset());
-        retainer.enforce_briefly()?;
+        retainer.enforce_briefly(is_requested)?;
         Ok(retainer.is_due() && self.lowest_offset() > lowest)
     }
 

@@ -19,7 +19,8 @@ use crate::{
 /// # Verifying
 impl<B: Backend> Log<B> {
     /// Checks every byte of every segment, and changes nothing. Appends wait only while the last segments,
-    /// which are not sealed yet, are checked. Skips segments that are removed from the front in the meantime.
+    /// which are not sealed yet, are checked, or if the size limit has no room for their next segment. Skips segments
+    /// that are removed from the front in the meantime.
     ///
     /// On a log opened read-only, no append waits. The segments are checked one after the other, the lowest first, each
     /// in the state it is in at that moment. If a writer truncates or resets the log in the meantime, new records at

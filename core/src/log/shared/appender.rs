@@ -20,6 +20,7 @@ use super::{
     commit::GroupCommit,
     directory::Directory,
     producers::Producers,
+    retainer::Retainer,
     scheduler::Scheduler,
     segments::{Segments, UNSEALED_MAX},
     status::Status,
@@ -28,7 +29,7 @@ use super::{
 };
 use crate::{
     AppendOptions, Durability, Error, NewRecord, Offset, Result, error::BoxedError,
-    storage::Backend,
+    format::ENTRY_BYTES, storage::Backend,
 };
 
 const RESERVE: &str = "reserve space in";
@@ -41,6 +42,7 @@ pub(crate) struct Appender<B: Backend> {
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     space: Arc<DiskSpace<B>>,
     scheduler: Arc<Scheduler<B>>,
+    retainer: Arc<Retainer<B>>,
     producers: Arc<Producers<B>>,
     commit: Arc<GroupCommit<B>>,
     writer: Arc<Writer<B>>,
@@ -53,6 +55,7 @@ impl<B: Backend> Appender<B> {
     pub(crate) fn new(
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))] space: &Arc<DiskSpace<B>>,
         scheduler: &Arc<Scheduler<B>>,
+        retainer: &Arc<Retainer<B>>,
         producers: &Arc<Producers<B>>,
         commit: &Arc<GroupCommit<B>>,
     ) -> Self {
@@ -61,6 +64,7 @@ impl<B: Backend> Appender<B> {
             #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
             space: Arc::clone(space),
             scheduler: Arc::clone(scheduler),
+            retainer: Arc::clone(retainer),
             producers: Arc::clone(producers),
             commit: Arc::clone(commit),
             writer: Arc::clone(writer),
@@ -155,7 +159,7 @@ impl<B: Backend> Appender<B> {
     }
 
     /// Returns `writer` if the active segment is empty, or is not old and has room for `records` records totalling
-    /// `bytes` bytes. Otherwise begins the next segment (or, if too many are unsealed, seals one) and returns `None`:
+    /// `bytes` bytes. Otherwise begins the next segment (or first seals or removes earlier ones) and returns `None`:
     /// the caller must retry.
     #[cold]
     fn with_room<'a>(
@@ -180,6 +184,8 @@ impl<B: Backend> Appender<B> {
         if is_empty || has_room && !writer.is_old {
             return Ok(Some(writer));
         }
+        // Bring the retry here again, even if only its age ends the segment.
+        writer.recheck_space();
         if cfg!(target_os = "wasi")
             && let Some(next) = writer.unpublished_to()
         {
@@ -188,6 +194,13 @@ impl<B: Backend> Appender<B> {
             self.sync_to(next)?;
             self.segments
                 .publish(self.writer.lock()?.active().files(), next);
+            return Ok(None);
+        }
+        let base = writer.active().base();
+        if self.retainer.must_make_room_after(base) {
+            drop(writer);
+            let incoming_bytes = bytes.saturating_add(records * ENTRY_BYTES);
+            self.retainer.make_room_after(base, incoming_bytes)?;
             return Ok(None);
         }
         let has_rolled = match self.writer.roll(&mut writer, None) {

@@ -97,12 +97,18 @@ pub(crate) struct Timestamps {
     pub(crate) newest_ms: u64,
     /// The offset after the last record that has a timestamp, or 0.
     pub(crate) end: Offset,
+    /// Whether there is a record from `end` on.
+    pub(crate) ends_untimed: bool,
 }
 
 /// The cache of a segment's size and times. It is cleared when the segment is rewritten.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RetentionCache {
     pub(crate) store_bytes: Option<u64>,
+    /// The size of the index without its holes.
+    pub(crate) index_bytes: Option<u64>,
+    /// The log's latest timestamp at the segment's first record that has one. It is `None` until it is looked up.
+    pub(crate) first_ms: Option<Option<u64>>,
     /// The time when the last record arrived, in milliseconds since 1970. It is `None` until it is looked up, and
     /// `Some(None)` if the segment has no such time.
     pub(crate) last_ms: Option<Option<u64>>,

@@ -13,7 +13,7 @@ use crate::{
     storage::{Backend, list_log},
     sync::{
         Condvar, Mutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
         lock,
     },
 };
@@ -29,6 +29,8 @@ pub(crate) struct Directory<B: Backend> {
     has_unsynced_files: Mutex<bool>,
     /// Whether the log was a snapshot when it was opened, and has had no append or truncation since.
     is_snapshot: AtomicBool,
+    /// [`Options::prepare_bytes_max`], or less once a size limit was enforced that has no room for it.
+    prepare_bytes_max: AtomicU64,
     /// The number of write guards.
     writes: Mutex<usize>,
     write_ended: Condvar,
@@ -47,6 +49,7 @@ impl<B: Backend> Directory<B> {
         Self {
             is_snapshot: is_snapshot.into(),
             has_unsynced_files: Mutex::default(),
+            prepare_bytes_max: options.prepare_bytes_max.into(),
             writes: Mutex::default(),
             write_ended: Condvar::new(),
             backend,
@@ -163,6 +166,17 @@ impl<B: Backend> Directory<B> {
             // The log works without prepared space, and the sync that has asked for it has succeeded.
             _ => Ok(()),
         }
+    }
+
+    pub(crate) fn prepare_bytes_max(&self) -> u64 {
+        self.prepare_bytes_max.load(Relaxed)
+    }
+
+    /// Preallocates at most `bytes` bytes at a time from now on, and never more than the options allow.
+    #[cfg(feature = "internals")]
+    pub(crate) fn limit_preallocation(&self, bytes: u64) {
+        let bytes = bytes.min(self.options.prepare_bytes_max);
+        self.prepare_bytes_max.store(bytes, Relaxed);
     }
 
     /// Returns the position up to which `segment` may be preallocated: `segment_bytes_max`, or the end of its store if

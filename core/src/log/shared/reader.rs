@@ -242,17 +242,16 @@ impl<B: Backend> Reader<B> {
         let (mut low, mut high) = (0, entries.len());
         while low < high {
             let middle = low + (high - low) / 2;
-            let end = entries[middle].next.unwrap_or(next);
-            match self.timestamp_from(entries[middle].base, end)? {
-                Some((_, found_ms)) if found_ms < timestamp_ms => low = middle + 1,
-                // For a segment without timestamps, use the first timestamp after it.
-                None if middle + 1 < entries.len() => {
-                    let after = self.timestamp_from(entries[middle].base, next)?;
-                    match after {
-                        Some((_, found_ms)) if found_ms < timestamp_ms => low = middle + 1,
-                        _ => high = middle,
-                    }
+            // For a segment without timestamps, use the first timestamp after it.
+            let mut found = None;
+            for (at, entry) in entries.iter().enumerate().take(high).skip(middle) {
+                found = self.first_ms(entry, next)?.map(|ms| (at, ms));
+                if found.is_some() {
+                    break;
                 }
+            }
+            match found {
+                Some((at, found_ms)) if found_ms < timestamp_ms => low = at + 1,
                 _ => high = middle,
             }
         }
@@ -268,8 +267,23 @@ impl<B: Backend> Reader<B> {
         Ok(low.max(lowest))
     }
 
+    /// Returns the log's latest timestamp at the first record of a segment that has one. The log ends at `next`.
+    fn first_ms(&self, entry: &SegmentEntry<B>, next: Offset) -> Result<Option<u64>, BoxedError> {
+        if let Some(known) = entry.retention_cache().first_ms {
+            return Ok(known);
+        }
+        let found = self.timestamp_from(entry.base, entry.next.unwrap_or(next))?;
+        let found_ms = found.map(|(_, ms)| ms);
+        // A value that outlives a rewrite does no harm: `skip_earlier` passes the records whose times it hides.
+        if entry.next.is_some_and(|end| end <= next) {
+            entry.retention_cache().first_ms = Some(found_ms);
+        }
+        Ok(found_ms)
+    }
+
     /// Skips the records from `first` on whose own timestamps are below `timestamp_ms`. There are such records only if
-    /// the one that raised the latest timestamp was removed. Stops at damage, which may hide any time.
+    /// the one that raised the latest timestamp was removed. Also skips the segments that have no records. Stops at damage,
+    /// which may hide any time.
     fn skip_earlier(
         &self,
         list: &SegmentList<B>,
@@ -277,10 +291,16 @@ impl<B: Backend> Reader<B> {
         timestamp_ms: u64,
     ) -> Result<Offset, BoxedError> {
         let (mut at, next, mut read_bytes) = (first, list.next_offset(), 0);
+        // Whether a record without a timestamp lies between `first` and `at`.
+        let mut has_untimed = false;
         while let Some(entry) = list.entry_of(at).filter(|_| at < next) {
+            if !has_untimed {
+                first = at;
+            }
             let end = entry.next.unwrap_or(next).min(next);
             let cached = entry.retention_cache().timestamps;
             if let Some(known) = cached.filter(|it| it.newest_ms < timestamp_ms) {
+                has_untimed = known.ends_untimed || has_untimed && known.end <= first;
                 (first, at) = (first.max(known.end), end);
                 continue;
             }
@@ -304,8 +324,9 @@ impl<B: Backend> Reader<B> {
                         Some(ms) => {
                             first = at.min(end);
                             (seen.newest_ms, seen.end) = (seen.newest_ms.max(ms), first);
+                            (has_untimed, seen.ends_untimed) = (false, false);
                         }
-                        None => {}
+                        None => (has_untimed, seen.ends_untimed) = (true, true),
                     }
                 }
             }

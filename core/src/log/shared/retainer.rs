@@ -1,5 +1,7 @@
 //! Retention: removes the oldest segments when the log is too large or the segments are too old.
 
+mod size;
+
 use std::{sync::Arc, time::Duration};
 
 use super::{
@@ -14,20 +16,27 @@ use super::{
 use crate::{
     Offset, Result, Retention,
     error::BoxedError,
+    options::size_limit::SizeLimit,
     segment::SegmentFiles,
     storage::Backend,
-    sync::{Mutex, lock},
+    sync::{
+        Mutex,
+        atomic::{AtomicU64, Ordering::SeqCst},
+        lock,
+    },
 };
 
-/// The maximum number of segments that one append removes, in a log without threads.
+/// The maximum number of segments that one append removes at a time, unless they free too little for the next one.
 const REMOVED_BY_APPEND_MAX: usize = 16;
 
 /// Decides which segments have expired, and has the [`Truncator`] remove them.
 pub(crate) struct Retainer<B: Backend> {
     /// The clock by which the age of records is computed.
     age_clock: Mutex<AgeClock>,
-    /// See [`Options::reduced_segment_bytes`](crate::Options::reduced_segment_bytes).
-    has_reduced_segments: bool,
+    /// The base of the last segment after which an append has made room, or `u64::MAX`.
+    room_after: AtomicU64,
+    /// The size of the segments that are being removed. They leave the list before their files are deleted.
+    leaving_bytes: AtomicU64,
     truncator: Arc<Truncator<B>>,
     reader: Arc<Reader<B>>,
     commit: Arc<GroupCommit<B>>,
@@ -36,15 +45,12 @@ pub(crate) struct Retainer<B: Backend> {
 }
 
 impl<B: Backend> Retainer<B> {
-    pub(crate) fn new(
-        truncator: &Arc<Truncator<B>>,
-        reader: &Arc<Reader<B>>,
-        has_reduced_segments: bool,
-    ) -> Self {
+    pub(crate) fn new(truncator: &Arc<Truncator<B>>, reader: &Arc<Reader<B>>) -> Self {
         let (commit, writer) = (truncator.commit(), truncator.commit().writer());
         Self {
             age_clock: Mutex::default(),
-            has_reduced_segments,
+            room_after: u64::MAX.into(),
+            leaving_bytes: 0.into(),
             truncator: Arc::clone(truncator),
             reader: Arc::clone(reader),
             commit: Arc::clone(commit),
@@ -90,13 +96,13 @@ impl<B: Backend> Retainer<B> {
 
     /// Removes the segments that the log's retention no longer keeps. Does not trust a clock that jumps ahead.
     pub(crate) fn enforce(&self) -> Result<(), BoxedError> {
-        let (retention, now_ms) = self.guarded_retention();
+        let (retention, now_ms) = self.guarded_retention(false);
         self.enforce_own(&self.truncator.lock(), &retention, now_ms, usize::MAX)
     }
 
     /// Like [`Retainer::enforce`], for a caller who must learn if distrust of the clock has kept expired records.
     pub(crate) fn enforce_on_request(&self) -> Result<(), BoxedError> {
-        let (guarded, now_ms) = self.guarded_retention();
+        let (guarded, now_ms) = self.guarded_retention(true);
         let removing = self.truncator.lock();
         self.enforce_own(&removing, &guarded, now_ms, usize::MAX)?;
         let by_age = Retention {
@@ -113,9 +119,9 @@ impl<B: Backend> Retainer<B> {
     }
 
     /// Like [`Retainer::enforce`], for an append in a log without threads: removes only a few segments, and does not
-    /// wait for another removal.
-    pub(crate) fn enforce_briefly(&self) -> Result<(), BoxedError> {
-        let (retention, now_ms) = self.guarded_retention();
+    /// wait for another removal. Set `is_requested` if this is a step of the user's own call.
+    pub(crate) fn enforce_briefly(&self, is_requested: bool) -> Result<(), BoxedError> {
+        let (retention, now_ms) = self.guarded_retention(is_requested);
         let remove =
             |removing| self.enforce_own(&removing, &retention, now_ms, REMOVED_BY_APPEND_MAX);
         match self.truncator.try_lock().map_or(Ok(()), remove) {
@@ -146,16 +152,20 @@ impl<B: Backend> Retainer<B> {
 
     /// Returns the retention that is safe to enforce now, and the time. Calls the user's clock, so hold neither
     /// the truncator's lock nor the writer's.
-    fn guarded_retention(&self) -> (Retention, Option<u64>) {
-        let retention = &self.directory.options().retention;
+    fn guarded_retention(&self, is_requested: bool) -> (Retention, Option<u64>) {
+        let mut retention = self.directory.options().retention.clone();
+        // Merely opening a log must not shrink it.
+        if !is_requested && !self.has_grown() {
+            retention.bytes_max = None;
+        }
         let Some(wall_ms) = retention
             .age_max
             .and_then(|_| self.directory.options().clock.now_ms())
         else {
-            return (retention.clone(), None);
+            return (retention, None);
         };
         let running = self.directory.now().unwrap_or_default();
-        let guarded = lock(&self.age_clock).guard(retention, wall_ms, running);
+        let guarded = lock(&self.age_clock).guard(&retention, wall_ms, running);
         (guarded, Some(wall_ms))
     }
 
@@ -173,15 +183,34 @@ impl<B: Backend> Retainer<B> {
         }
         let list = self.segments.list_owned();
         let from = self.retained_from(&list, retention, now_ms, count_max)?;
-        if from > list.lowest() {
-            // The list keeps the active segment's files open, and they may be removed too.
-            drop(list);
-            self.truncator.remove_segments_before(removing, from)?;
-        }
+        self.remove_before(removing, list, from)?;
         match (retention.age_max, now_ms) {
             (Some(age_max), Some(now_ms)) => self.roll_if_old(age_max, now_ms),
             _ => Ok(()),
         }
+    }
+
+    /// Removes the segments of `list` that lie below `from`.
+    fn remove_before(
+        &self,
+        removing: &RemovalGuard<'_>,
+        list: Arc<SegmentList<B>>,
+        from: Offset,
+    ) -> Result<(), BoxedError> {
+        if from <= list.lowest() {
+            return Ok(());
+        }
+        let leaving = list.entries().iter().take_while(|it| it.base < from);
+        let known_bytes = leaving.map(|it| {
+            let known = it.retention_cache();
+            known.store_bytes.unwrap_or(0) + known.index_bytes.unwrap_or(0)
+        });
+        self.leaving_bytes.store(known_bytes.sum(), SeqCst);
+        // The list keeps the active segment's files open, and they may be removed too.
+        drop(list);
+        let removed = self.truncator.remove_segments_before(removing, from);
+        self.leaving_bytes.store(0, SeqCst);
+        removed
     }
 
     /// Begins a new segment if the active one is too old for more records. An append does the same, but there may be none.
@@ -207,11 +236,8 @@ impl<B: Backend> Retainer<B> {
         // Read the end first: records that are appended during the search have not expired.
         let (entries, end) = (list.entries(), list.next_offset());
         let mut first = 0;
-        if let Some(limit) = retention.bytes_max {
-            let is_own = Some(limit) == self.directory.options().retention.bytes_max;
-            let sizes = entries.iter().rev().map(|it| self.store_bytes(it));
-            first = entries.len()
-                - Retention::segments_kept(limit, is_own && self.has_reduced_segments, sizes)?;
+        if let Some(limit) = SizeLimit::of(retention, self.directory.options()) {
+            first = self.count_beyond(limit, list, 0)?;
         }
         if let Some(age_max) = retention.age_max
             && let Some(now_ms) = now_ms
@@ -240,17 +266,6 @@ impl<B: Backend> Retainer<B> {
         Ok(entries
             .get(first.min(count_max))
             .map_or(end, |entry| entry.base))
-    }
-
-    fn store_bytes(&self, entry: &Arc<SegmentEntry<B>>) -> Result<u64, BoxedError> {
-        if let Some(known) = entry.retention_cache().store_bytes {
-            return Ok(known);
-        }
-        let ask = |segment: &SegmentFiles<B::File>| Ok(segment.store_bytes());
-        let found = self.inspect(entry, ask, |known, bytes| {
-            known.store_bytes = entry.next.map(|_| *bytes);
-        })?;
-        Ok(found.unwrap_or(0))
     }
 
     /// Returns when the last record of a segment arrived, in milliseconds since 1970, if that is known.

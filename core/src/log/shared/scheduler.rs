@@ -93,7 +93,7 @@ impl<B: Backend> Scheduler<B> {
         if !self.retainer.is_due() || self.worker.submit(|tasks| tasks.retain = true) {
             return Ok(());
         }
-        self.retainer.enforce_briefly()
+        self.retainer.enforce_briefly(false)
     }
 
     /// Like [`Scheduler::after_roll`], for a call whose own work has succeeded. Fails only if it poisons the log.
@@ -140,7 +140,7 @@ impl<B: Backend> Scheduler<B> {
         let ahead = (PREALLOCATED_PER_SYNCED * synced.bytes_total)
             .min(SYNCS_PREALLOCATED * synced.bytes)
             .max(PREALLOCATED_BYTES_MIN)
-            .min(self.directory.options().prepare_bytes_max)
+            .min(self.directory.prepare_bytes_max())
             .min(bytes_max);
         let segment_end = self.directory.options().segment_bytes_max;
         // Each preparation stalls a sync, so wait until the space is nearly used up.

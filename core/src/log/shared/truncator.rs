@@ -145,7 +145,7 @@ impl<B: Backend> Truncator<B> {
         Ok(())
     }
 
-    /// Takes the segments below `offset` off the list, and then removes their files while appends continue. Choose
+    /// Takes the segments below `offset` off the list, and then removes their files without the writer's lock. Choose
     /// `offset` under `removing`, because a cut gives offsets to other records.
     pub(crate) fn remove_segments_before(
         &self,

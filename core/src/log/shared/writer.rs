@@ -125,6 +125,11 @@ impl<B: Backend> Writer<B> {
         Offset(self.appended.load(Relaxed))
     }
 
+    /// Returns whether anything was appended since the log was opened.
+    pub(crate) fn has_appended(&self) -> bool {
+        self.appended.load(Relaxed) != 0
+    }
+
     /// Poisons the log after a failed append, unless the failure left the segment unchanged. In that case earlier
     /// buffered records stay in memory, and are written once the disk has space.
     #[cold]

@@ -211,6 +211,8 @@ exports! {
     retain: (i32, i32) => i32,
     clock_ahead: i32 => i64,
     retained_from: (i32, i64, i64, i64) => i64,
+    limit_disk: (i32, i64, i64, i64, i32) => i64,
+    disk_bytes: i32 => i64,
     first_since: (i32, i64) => i64,
     sync: i32 => i32,
     defer_syncs: i32 => i32,

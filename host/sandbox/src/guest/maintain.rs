@@ -36,6 +36,7 @@ impl Guest {
         let mut retention = self.options.retention.clone();
         retention.age_max = now_ms.and(retention.age_max);
         let params = limits_of(&retention);
+        self.store.data_mut().files.mapped_to_max = Some(self.options.prepared_store_bytes_max());
         let result = self.call(|exports| &exports.set_retention, params)?;
         let ptr = u32::try_from(self.checked(result)?);
         let ptr = ptr.map_err(|_| returned("an address outside its memory"))?;
@@ -69,9 +70,11 @@ impl Guest {
         result
     }
 
-    /// Removes a few of the segments that the log's retention no longer keeps. Returns whether more may be left.
-    pub(crate) fn retain_briefly(&mut self) -> Result<bool> {
-        let result = self.long_call(1, |exports| &exports.retain, (self.handle, 0))?;
+    /// Removes a few of the segments that the log's retention no longer keeps. Returns whether more may be left. Set
+    /// `is_requested` for a step of [`Guest::enforce_retention`].
+    pub(crate) fn retain_briefly(&mut self, is_requested: bool) -> Result<bool> {
+        let params = (self.handle, if is_requested { 2 } else { 0 });
+        let result = self.long_call(1, |exports| &exports.retain, params)?;
         Ok(self.checked(result.into())? > 0)
     }
 
@@ -86,6 +89,9 @@ impl Guest {
         now_ms: Option<u64>,
     ) -> Result<()> {
         let params = self.params_of(retention, now_ms);
+        if !retention.is_of_stores() {
+            return self.limit_disk(params, true).map(drop);
+        }
         let result = self.long_call(1, |exports| &exports.enforce_retention, params)?;
         self.nothing(result)
     }
@@ -97,8 +103,22 @@ impl Guest {
         now_ms: Option<u64>,
     ) -> Result<Offset> {
         let params = self.params_of(retention, now_ms);
+        if !retention.is_of_stores() {
+            return self.limit_disk(params, false);
+        }
         let result = self.long_call(1, |exports| &exports.retained_from, params)?;
         self.offset(result)
+    }
+
+    fn limit_disk(&mut self, params: (i32, i64, i64, i64), removes: bool) -> Result<Offset> {
+        let params = (params.0, params.1, params.2, params.3, removes.into());
+        let result = self.long_call(1, |exports| &exports.limit_disk, params)?;
+        self.offset(result)
+    }
+
+    pub(crate) fn disk_bytes(&mut self) -> Result<u64> {
+        let result = self.long_call(1, |exports| &exports.disk_bytes, self.handle)?;
+        Ok(self.checked(result)?.cast_unsigned())
     }
 
     fn params_of(&self, retention: &Retention, now_ms: Option<u64>) -> (i32, i64, i64, i64) {

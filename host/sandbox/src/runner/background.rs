@@ -98,14 +98,14 @@ impl Runner {
     /// Removes a few of the records that have expired while the log was closed, and leaves the rest to the timer.
     pub(super) fn start_retention(&self) {
         if let Some(timer) = &self.timers.retention {
-            let _ = self.change(Guest::retain_briefly);
+            let _ = self.change(|guest| guest.retain_briefly(false));
             timer.arm();
         }
     }
 
     fn remove_expired(&self) {
         if let (Some(timer), Ok(())) = (&self.timers.retention, self.check_open()) {
-            let _ = self.retain_in_steps();
+            let _ = self.retain_in_steps(false);
             timer.arm();
         }
     }

@@ -55,17 +55,18 @@ impl Runner {
     }
 
     pub(crate) fn enforce_retention(&self) -> Result<()> {
-        self.retain_in_steps()?;
+        self.retain_in_steps(true)?;
         self.change(Guest::enforce_retention)
     }
 
-    /// Enforces the log's own retention, a few segments at a time.
-    pub(super) fn retain_in_steps(&self) -> Result<()> {
-        if self.change(Guest::retain_briefly)? {
+    /// Enforces the log's own retention, a few segments at a time. See [`Guest::retain_briefly`].
+    pub(super) fn retain_in_steps(&self, is_requested: bool) -> Result<()> {
+        let step = |guest: &mut Guest| guest.retain_briefly(is_requested);
+        if self.change(step)? {
             // The number of steps is limited, because a faulty guest might always report more.
             for _ in self.directory().bases().unwrap_or_default() {
                 self.turns.give_way();
-                if !self.change(Guest::retain_briefly)? {
+                if !self.change(step)? {
                     break;
                 }
             }

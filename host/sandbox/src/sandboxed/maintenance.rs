@@ -95,6 +95,15 @@ impl Log {
         self.runner()?.retained_from(retention, now_ms)
     }
 
+    /// Returns how many bytes the log takes on the disk, like [`proglog::Log::disk_bytes`].
+    ///
+    /// # Errors
+    ///
+    /// Those of [`proglog::Log::disk_bytes`].
+    pub fn disk_bytes(&self) -> Result<u64> {
+        self.runner()?.call(Guest::disk_bytes)
+    }
+
     /// Returns how far a distrusted clock is ahead, like [`proglog::Log::clock_ahead`].
     #[must_use]
     pub fn clock_ahead(&self) -> Option<Duration> {

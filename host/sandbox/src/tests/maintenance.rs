@@ -201,7 +201,7 @@ fn the_append_that_begins_a_segment_does_not_open_the_older_ones_again() {
     // So small a limit also makes the segments smaller.
     let log = writer(
         &directory,
-        small.retention(Retention::new().bytes_max(1 << 20)),
+        small.retention(Retention::new().bytes_max(2_700_000)),
     );
     let large = "x".repeat(130_000);
     put(&log, &[&large, &large]);
@@ -209,7 +209,7 @@ fn the_append_that_begins_a_segment_does_not_open_the_older_ones_again() {
     put(&log, &[&large, &large]);
     let read = log.bytes_read().unwrap() - before;
     assert!(read < 200, "{read} bytes");
-    assert_eq!(log.segments().unwrap().len(), 203);
+    assert_eq!(log.segments().unwrap().len(), 204);
 }
 
 #[test]

@@ -52,6 +52,8 @@ pub(crate) struct OpenFiles {
     files: BTreeMap<i32, OpenFile>,
     /// The descriptors of the writable stores, in the order in which they were opened.
     stores: Vec<(Offset, i32)>,
+    /// Mapping for writes must not extend a store beyond this position.
+    pub(crate) mapped_to_max: Option<u64>,
     /// The errno of a [`StoreSync`] that has failed, or 0. Locked during every sync: the operating system reports a failed
     /// write to only one of two concurrent syncs, and the other must not succeed.
     sync_errno: Arc<Mutex<i32>>,
@@ -128,7 +130,11 @@ impl OpenFiles {
         (file.writes && !file.is_revoked.load(Relaxed)).then_some(())?;
         let (part, done) = transfer.ranges(memory)?;
         let (bytes, position) = (part.len(), transfer.at.cast_unsigned());
-        let mapped = |_| (file.mapped).write(file.file.as_file(), &memory[part.clone()], position);
+        let (frames, end_max) = (
+            &memory[part.clone()],
+            self.mapped_to_max.unwrap_or(u64::MAX),
+        );
+        let mapped = |_| (file.mapped).write(file.file.as_file(), frames, position, end_max);
         let written = match file.store_base.and_then(mapped) {
             Some(()) => Ok(()),
             None => file.file.write_at(&memory[part], position),

@@ -107,9 +107,15 @@ impl Mapped {
 
     /// Writes all of `bytes` to a store at `position`. Returns `None` if a system call has to do that.
     ///
-    /// The store grows by zeros, as that of a native log does, and the guest cuts them off when it seals the store.
+    /// The store grows by zeros up to `end_max`, as that of a native log does. The guest cuts them off when it seals the store.
     #[inline]
-    pub(super) fn write(&mut self, file: &File, bytes: &[u8], position: u64) -> Option<()> {
+    pub(super) fn write(
+        &mut self,
+        file: &File,
+        bytes: &[u8],
+        position: u64,
+        end_max: u64,
+    ) -> Option<()> {
         let start = usize::try_from(position)
             .ok()
             .filter(|_| bytes.len() <= WRITE_BYTES_MAX)?;
@@ -124,7 +130,7 @@ impl Mapped {
         };
         if !self.tail.as_ref().is_some_and(has_room) {
             self.tail = None;
-            self.tail = map_tail(file, start);
+            self.tail = map_tail(file, start, end_max);
             self.is_refused = self.tail.is_none();
         }
         let (Map { memory: map, .. }, first) = self.tail.as_ref()?;
@@ -147,10 +153,12 @@ impl Mapped {
 
 /// Maps a store for writing from `start` on. Also returns the position of the map's first byte.
 #[cold]
-fn map_tail(file: &File, start: usize) -> Option<(Map, usize)> {
+fn map_tail(file: &File, start: usize, end_max: u64) -> Option<(Map, usize)> {
     // The zeros up to a later position could fill the disk, and the guest's time limit would not stop that.
     let old_bytes = length_of(file).filter(|&it| start <= it)?;
-    let bytes = start.clamp(TAIL_BYTES_MIN, TAIL_BYTES_MAX) + UNUSED_BYTES;
+    let room = usize::try_from(end_max.saturating_sub(start as u64)).unwrap_or(usize::MAX);
+    let bytes = (start.clamp(TAIL_BYTES_MIN, TAIL_BYTES_MAX) + UNUSED_BYTES).min(room);
+    (bytes >= WRITE_BYTES_MAX + UNUSED_BYTES).then_some(())?;
     let map = map_to_write(file, start as u64, bytes).ok()??;
     let first = start - (map.memory.len() - bytes);
     // Prefault only the new pages, or the next sync would write clean ones again. This needs Linux 5.14.

@@ -25,7 +25,7 @@ impl Mapped {
         None
     }
 
-    pub(super) fn write(&mut self, _: &std::fs::File, _: &[u8], _: u64) -> Option<()> {
+    pub(super) fn write(&mut self, _: &std::fs::File, _: &[u8], _: u64, _: u64) -> Option<()> {
         None
     }
 

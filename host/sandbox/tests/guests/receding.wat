@@ -45,6 +45,8 @@
   (func (export "apply_gaps") (param i32 i32 i32) (result i64) (i64.const -1))
   (func (export "stop_writing") (param i32) (result i32) (i32.const 0))
   (func (export "repair") (param i32 i32 i32 i64 i64 i64 i64) (result i64) (i64.const -1))
+  (func (export "limit_disk") (param i32 i64 i64 i64 i32) (result i64) (i64.const 0))
+  (func (export "disk_bytes") (param i32) (result i64) (i64.const 0))
   (func (export "retained_from") (param i32 i64 i64 i64) (result i64) (i64.const 0))
   (func (export "sync") (param i32) (result i32) (i32.const 0))
   (func (export "defer_syncs") (param i32) (result i32) (i32.const 0))

@@ -73,7 +73,7 @@ struct Limit {
     after: Option<Offset>,
     /// Remove the oldest segments while the log is larger than this
     ///
-    /// Only store files count towards the size. The active segment, which takes appends, is never removed.
+    /// Stores and indexes count towards the size. The active segment, which takes appends, is never removed.
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     bytes_max: Option<u64>,
     /// Remove segments whose records are all older than this, such as `36h` or `7d`

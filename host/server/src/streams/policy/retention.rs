@@ -139,7 +139,8 @@ fn first_by_size(engine: &dyn Engine, bytes_max: Option<u64>, spared: Offset) ->
     let Some(bytes_max) = bytes_max else {
         return Ok(Offset(0));
     };
-    let first = engine.retained_from(&Retention::new().bytes_max(bytes_max), None)?;
+    let of_stores = Retention::new().bytes_max(bytes_max).of_stores();
+    let first = engine.retained_from(&of_stores, None)?;
     Ok(match first > spared {
         true => engine
             .locate(spared)

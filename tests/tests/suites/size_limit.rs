@@ -1,0 +1,243 @@
+//! Tests that `Retention::bytes_max` bounds a real directory, natively and in the sandbox.
+
+use std::{
+    fs,
+    path::Path,
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
+    thread,
+    time::Duration,
+};
+
+use proglog::{
+    Durability::{self, Buffered, Synced, Written},
+    Gap, GapCause, NewRecord, Offset, Options, Retention,
+    maintain::Compaction,
+};
+use tempfile::tempdir;
+
+const MIB: u64 = 1 << 20;
+
+fn limited(bytes_max: u64, durability: Durability) -> Options {
+    let retention = Retention::new().bytes_max(bytes_max);
+    Options::new().durability(durability).retention(retention)
+}
+
+/// Returns the size of a directory's files, in blocks of 4 KiB.
+fn usage(directory: impl AsRef<Path>) -> u64 {
+    let mut paths = Vec::from_iter(
+        fs::read_dir(directory)
+            .unwrap()
+            .map(|it| it.unwrap().path()),
+    );
+    // The log shrinks at its front and grows at its end. Measured from the end, it never seems larger than it was.
+    paths.sort_by_key(|it| {
+        let base = it.file_name()?.to_str()?.split('.').next()?;
+        base.parse::<u64>().ok().map(|base| u64::MAX - base)
+    });
+    let lengths = paths.iter().filter_map(|it| it.metadata().ok());
+    lengths.map(|it| it.len().next_multiple_of(4096)).sum()
+}
+
+/// Returns the largest size that a directory has while `work` runs.
+fn peak_during(directory: &Path, work: impl FnOnce() + Send) -> u64 {
+    thread::scope(|scope| {
+        let (work, mut peak) = (scope.spawn(work), 0);
+        while !work.is_finished() {
+            peak = peak.max(usage(directory));
+            thread::yield_now();
+        }
+        peak
+    })
+}
+
+macro_rules! tests_of {
+    ($engine:ident, $log:ty) => {
+        mod $engine {
+            use super::*;
+
+            type Log = $log;
+
+            #[test]
+            fn a_full_log_takes_between_three_quarters_and_nine_eighths_of_its_limit() {
+                // The limit, the size of a value, the records in a batch, and the durability.
+                for (limit, bytes, records, durability) in [
+                    (MIB, 0, 50, Buffered),
+                    (MIB, 40, 1, Written),
+                    (MIB, 40, 20, Synced),
+                    (MIB, 10_000, 1, Written),
+                    (MIB, 700_000, 1, Written),
+                    (3 * MIB, 40, 5000, Synced),
+                    (8 * MIB, 300, 1, Written),
+                    (64 * MIB, 64 << 10, 16, Written),
+                ] {
+                    let (directory, value) = (tempdir().unwrap(), vec![7; bytes]);
+                    let log = Log::open(&directory, limited(limit, durability)).unwrap();
+                    let batch = vec![NewRecord::new(&value); records];
+                    let batch_bytes = (records * (bytes + 50)) as u64;
+                    let (batches, mut lowest) = (3 * limit / batch_bytes + 3, u64::MAX);
+                    let peak = peak_during(directory.path(), || {
+                        for n in 0..batches {
+                            log.append_batch(batch.iter().copied()).unwrap();
+                            if n % (batches / 50 + 1) == 0 && log.lowest_offset() > Offset(0) {
+                                lowest = lowest.min(log.disk_bytes().unwrap());
+                            }
+                        }
+                    });
+                    log.close().unwrap();
+                    let case = format!("{records} of {bytes} under {limit}: {lowest} to {peak}");
+                    assert!(peak <= limit + limit / 8 + batch_bytes, "{case}");
+                    assert!((limit / 4 * 3..u64::MAX).contains(&lowest), "{case}");
+                    assert!(usage(&directory) >= limit / 4 * 3, "{case}");
+                }
+            }
+
+            #[test]
+            fn many_writers_and_a_compaction_keep_the_limit() {
+                let directory = tempdir().unwrap();
+                let log = Log::open(&directory, limited(MIB, Written)).unwrap();
+                let (is_done, value) = (AtomicBool::new(false), [1; 3000]);
+                let write = || {
+                    for n in 0..400 {
+                        log.append(NewRecord::new(&value).key(&format!("{}", n % 350)))
+                            .unwrap();
+                    }
+                    is_done.store(true, SeqCst);
+                };
+                let peak = peak_during(directory.path(), || {
+                    thread::scope(|scope| {
+                        (0..8).for_each(|_| drop(scope.spawn(write)));
+                        while !is_done.load(SeqCst) {
+                            log.compact(&Compaction::new()).unwrap();
+                        }
+                    });
+                });
+                assert!(peak <= MIB + MIB / 8 + 4096, "{peak}");
+            }
+
+            #[test]
+            fn segments_of_a_chosen_size_do_not_outrun_the_limit() {
+                let directory = tempdir().unwrap();
+                let options = limited(MIB, Written).segment_bytes_max(100_000);
+                let log = Log::open(&directory, options).unwrap();
+                let write = || (0..2000).for_each(|_| _ = log.append(&[1; 10_000]).unwrap());
+                let peak = peak_during(directory.path(), write);
+                assert!(peak <= MIB + 400_000, "{peak}");
+            }
+
+            #[test]
+            fn segments_that_a_compaction_has_emptied_count() {
+                let directory = tempdir().unwrap();
+                let log = Log::open(&directory, limited(MIB, Written)).unwrap();
+                for round in 1..=200 {
+                    log.append(NewRecord::new(&[1; 30_000]).key("kitchen"))
+                        .unwrap();
+                    if round % 5 == 0 {
+                        log.compact(&Compaction::new()).unwrap();
+                    }
+                }
+                log.close().unwrap();
+                assert!(usage(&directory) <= MIB);
+            }
+
+            #[test]
+            fn many_tiny_segments_make_room_for_full_ones() {
+                let (directory, limit) = (tempdir().unwrap(), 16 * MIB);
+                let tiny = Options::new().durability(Buffered).segment_bytes_max(1);
+                let log = Log::open(&directory, tiny).unwrap();
+                (0..600).for_each(|_| _ = log.append("small").unwrap());
+                log.close().unwrap();
+                let log = Log::open(&directory, limited(limit, Written)).unwrap();
+                let write = || (0..300).for_each(|_| _ = log.append(&[1; 100_000]).unwrap());
+                let peak = peak_during(directory.path(), write);
+                assert!(peak <= limit + limit / 8 + 100_000, "{peak}");
+            }
+
+            #[test]
+            #[cfg(unix)]
+            fn the_holes_of_an_index_do_not_count() {
+                let directory = tempdir().unwrap();
+                let log = Log::open(&directory, limited(16 * MIB, Buffered)).unwrap();
+                log.append(NewRecord::new("rare").key("cellar")).unwrap();
+                // The indexes of these records are longer than the limit.
+                for _ in 0..15 {
+                    for _ in 0..10 {
+                        let batch = vec![NewRecord::new("1").key("kitchen"); 10_000];
+                        log.append_batch(batch).unwrap();
+                    }
+                    log.compact(&Compaction::new()).unwrap();
+                }
+                assert!(usage(&directory) > 16 * MIB && log.disk_bytes().unwrap() < 4 * MIB);
+                assert_eq!(log.read(Offset(0)).unwrap().value(), b"rare");
+            }
+
+            #[test]
+            fn a_log_shrinks_when_records_arrive_and_not_when_it_is_opened() {
+                let directory = tempdir().unwrap();
+                let batch = || vec![NewRecord::new(&[7; 40]); 100];
+                let small = Options::new()
+                    .durability(Buffered)
+                    .segment_bytes_max(128 << 10);
+                let log = Log::open(&directory, small).unwrap();
+                (0..140).for_each(|_| _ = log.append_batch(batch()).unwrap());
+                log.close().unwrap();
+                assert!(usage(&directory) > MIB);
+
+                // An age limit makes a log enforce its retention when it is opened.
+                let retention = Retention::new().bytes_max(MIB);
+                let options =
+                    Options::new().retention(retention.age_max(Duration::from_secs(9999)));
+                Log::open(&directory, options.clone())
+                    .unwrap()
+                    .close()
+                    .unwrap();
+                let log = Log::open(&directory, options).unwrap();
+                assert_eq!(log.lowest_offset(), Offset(0));
+                (0..10).for_each(|_| _ = log.append_batch(batch()).unwrap());
+                log.close().unwrap();
+                assert!((MIB / 4 * 3..=MIB).contains(&usage(&directory)));
+            }
+
+            #[test]
+            fn a_log_knows_its_size_and_is_cut_down_to_any_other() {
+                let directory = tempdir().unwrap();
+                let options = Options::new()
+                    .durability(Written)
+                    .segment_bytes_max(100_000);
+                let log = Log::open(&directory, options).unwrap();
+                (0..30_000).for_each(|_| _ = log.append("21.5").unwrap());
+                log.close().unwrap();
+                let log = Log::open(&directory, Options::new()).unwrap();
+                let bytes = log.disk_bytes().unwrap();
+                assert_eq!(bytes, usage(&directory));
+                let (fits, less) = (
+                    Retention::new().bytes_max(bytes),
+                    Retention::new().bytes_max(bytes - 1),
+                );
+                assert_eq!(log.retained_from(&fits, None).unwrap(), Offset(0));
+                assert_eq!(
+                    log.retained_from(&less.clone().of_stores(), None).unwrap(),
+                    Offset(0)
+                );
+                let second = log.segments()[1].base;
+                log.enforce_retention_with(&less, None).unwrap();
+                assert_eq!(log.lowest_offset(), second);
+            }
+
+            #[test]
+            fn a_rewrite_succeeds_while_retention_removes_its_record() {
+                let directory = tempdir().unwrap();
+                let log = Log::open(&directory, limited(32 << 10, Written)).unwrap();
+                for _ in 0..150 {
+                    log.append(&[7; 3000]).unwrap();
+                    let oldest = log.lowest_offset();
+                    let gaps = Vec::from_iter(Gap::of(oldest..=oldest, GapCause::Redacted));
+                    log.apply_gaps(&gaps).unwrap();
+                }
+                assert!(log.lowest_offset() > Offset(0));
+            }
+        }
+    };
+}
+
+tests_of!(native, proglog::Log);
+tests_of!(sandboxed, proglog_sandbox::sandboxed::Log);
