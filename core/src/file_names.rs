@@ -8,8 +8,12 @@ use crate::{Error, Offset, error::BoxedError};
 pub const STORE_SUFFIX: &str = ".store";
 /// The end of an index's file name, after the segment's base offset.
 pub const INDEX_SUFFIX: &str = ".index";
-/// The file that marks a log of a newer format. This version never writes it, and refuses a directory that has it.
+/// The file that marks a log with compressed segments, or with a newer format, which this version refuses.
 pub const FORMAT_FILE: &str = "proglog.format";
+/// The temporary name of the [`FORMAT_FILE`].
+pub(crate) const FORMAT_COPY: &str = "proglog.format.cut";
+/// The content of the [`FORMAT_FILE`] of a log that may have compressed segments.
+pub const COMPRESSED_FORMAT: &[u8] = b"compressed segments\n";
 
 /// The manifest of a snapshot, and the empty file that shows that it should have one.
 pub(crate) const SNAPSHOT_FILES: [&str; 2] = [".in-snapshot", "streams.manifest"];
@@ -34,10 +38,21 @@ pub fn may_be_index(start: &[u8]) -> bool {
     start.iter().take(size_of::<u32>()).all(|&byte| byte == 0)
 }
 
-/// Fails if `directory` has the [`FORMAT_FILE`]. The error is [`Error::Io`], because callers take
-/// [`Error::InvalidArgument`] for a missing log, and [`Error::Corrupt`] for a reason to repair or replace it.
-pub(crate) fn check_format(directory: String, has_file: bool) -> Result<(), BoxedError> {
-    if has_file {
+/// Returns whether a file that begins with these bytes may be a store. The first four bytes of a frame's length are zeros.
+#[must_use]
+pub fn may_be_store(start: &[u8]) -> bool {
+    may_be_index(start) || start.starts_with(&crate::format::table::STORE_MAGIC[..4])
+}
+
+/// Fails unless `content`, that of the [`FORMAT_FILE`] in `directory`, is known. The error is [`Error::Io`], because callers
+/// take [`Error::InvalidArgument`] for a missing log, and [`Error::Corrupt`] for a reason to repair or replace it.
+pub(crate) fn check_format(directory: String, content: &[u8]) -> Result<(), BoxedError> {
+    // One damaged byte must not lock the whole log.
+    let wrong = content
+        .iter()
+        .zip(COMPRESSED_FORMAT)
+        .filter(|(a, b)| a != b);
+    if content.len() != COMPRESSED_FORMAT.len() || wrong.count() > 1 {
         let why = "it has a newer format, as its file proglog.format shows; upgrade proglog";
         let refusal = io::Error::new(io::ErrorKind::Unsupported, why);
         return Err(Error::io("open", directory, refusal));

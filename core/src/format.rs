@@ -1,6 +1,8 @@
+pub(crate) mod block;
 mod entry;
 mod frame;
 pub(crate) mod record;
+pub(crate) mod table;
 
 pub(crate) use self::entry::{ENTRY, encode_entry};
 pub(crate) use self::frame::{

@@ -20,6 +20,7 @@ use crate::{
     memory,
     storage::{
         BackendFile, Tail, Views,
+        contents::Contents,
         unreadable::{read_around, unreadable},
         zeros,
     },
@@ -60,7 +61,7 @@ const ENTRIES_LIMIT: u64 = 1 << 32;
 /// ```
 pub struct Index<F> {
     /// `None` if the index has no file. All entries are then in memory.
-    file: Option<F>,
+    file: Option<Contents<F>>,
     name: String,
     entries_max: u64,
     /// Number of valid entries in the file when it was opened.
@@ -114,7 +115,7 @@ impl<F: BackendFile> Index<F> {
     pub fn new(file: F, name: impl Into<String>, bytes_max: u64) -> Result<Self> {
         let mut index = Self::in_memory(name, bytes_max);
         (index.maps, index.reads_around) = (false, false);
-        if index.open(file)? % ENTRY_BYTES != 0 {
+        if index.open(file.into())? % ENTRY_BYTES != 0 {
             // A sync has failed, so the next flush must write all entries again.
             let mut entries = Vec::new();
             index.read_entries_while(&mut entries, |_| true)?;
@@ -123,14 +124,24 @@ impl<F: BackendFile> Index<F> {
         Ok(index)
     }
 
-    pub(crate) fn of(file: F, name: String, bytes_max: u64) -> Result<Self, BoxedError> {
-        let mut index = Self::in_memory(name, bytes_max);
+    pub(crate) fn of(
+        file: impl Into<Contents<F>>,
+        name: String,
+        bytes_max: u64,
+    ) -> Result<Self, BoxedError> {
+        let (file, mut index): (Contents<F>, _) = (file.into(), Self::in_memory(name, bytes_max));
+        if let Some(entries) = file.compressed().map(|it| it.entries()) {
+            // Checking the last entry, or caching a page of them, would decode blocks that no one reads.
+            (index.file, index.opened, index.maps) = (Some(file), entries, false);
+            index.writing().written = entries;
+            return Ok(index);
+        }
         index.open(file)?;
         Ok(index)
     }
 
     /// Gives an empty index its file, and counts the valid entries. Returns the length of the file in bytes.
-    fn open(&mut self, file: F) -> Result<u64, BoxedError> {
+    fn open(&mut self, file: Contents<F>) -> Result<u64, BoxedError> {
         let length = file
             .len()
             .map_err(|e| Error::io("inspect", &self.name, e))?;
@@ -494,7 +505,7 @@ impl<F: BackendFile> Index<F> {
         self.sync_file(file, &mut self.writing())
     }
 
-    fn sync_file(&self, file: &F, writing: &mut Writing) -> Result<(), BoxedError> {
+    fn sync_file(&self, file: &Contents<F>, writing: &mut Writing) -> Result<(), BoxedError> {
         if let Err(e) = file.sync() {
             // After a failed sync the page cache may hold entries that the disk lacks. Mark the file by giving it a
             // length that is not a multiple of 12, so that the next open rewrites all entries.
@@ -511,7 +522,7 @@ impl<F: BackendFile> Index<F> {
 
     fn write_file(
         &self,
-        file: &F,
+        file: &Contents<F>,
         writing: &mut Writing,
         entries: &[u8],
     ) -> Result<(), BoxedError> {
@@ -768,13 +779,13 @@ impl<F: BackendFile> Index<F> {
 
     /// Returns whether the file was removed or replaced since it was opened.
     pub(crate) fn is_removed(&self) -> Result<bool, BoxedError> {
-        let removed = self.file.as_ref().map_or(Ok(false), F::is_removed);
+        let removed = self.file.as_ref().map_or(Ok(false), Contents::is_removed);
         removed.map_err(|e| Error::io("inspect", &self.name, e))
     }
 
     /// Returns whether the file has a second name (a hard link).
     pub(crate) fn is_shared(&self) -> Result<bool, BoxedError> {
-        let shared = self.file.as_ref().map_or(Ok(false), F::is_shared);
+        let shared = self.file.as_ref().map_or(Ok(false), Contents::is_shared);
         shared.map_err(|e| Error::io("inspect", &self.name, e))
     }
 

@@ -178,12 +178,13 @@ pub mod embed {
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     pub use crate::storage::fs::JournalOwner;
     pub use crate::{
-        file_names::may_be_index,
+        file_names::{COMPRESSED_FORMAT, may_be_index, may_be_store},
         log::{
             AgeClock, CommitBatching, ExternalSync, HistorySource, LastBatches, ReadHistory,
             ScanTruncation, Sequencer,
         },
         segment::{Extension, LogEnd},
+        storage::compressed::Compressed,
     };
     #[cfg(not(target_family = "wasm"))]
     pub use crate::{

@@ -46,6 +46,9 @@ pub struct Options {
     pub verify: Verify,
     /// See [`Options::retention`](Self::retention()).
     pub retention: Retention,
+    /// See [`Options::compress`](Self::compress()).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub compress: bool,
     /// See [`Options::clock`](Self::clock()).
     #[serde(skip)]
     pub clock: Clock,
@@ -59,6 +62,9 @@ pub struct Options {
     #[serde(skip)]
     #[cfg_attr(target_family = "wasm", allow(dead_code, reason = "the host waits"))]
     pub(crate) ignores_journal: bool,
+    /// See [`Options::compress_on_request`].
+    #[serde(skip)]
+    pub(crate) compresses_on_request: bool,
     /// The size of segments, if the size limit has chosen it when the log was opened.
     #[serde(skip)]
     pub(crate) chosen_segment_size: Option<SegmentSize>,
@@ -83,6 +89,8 @@ impl Default for Options {
             open_segments_max: NonZero::<u8>::MIN.saturating_add(31),
             prepare_bytes_max: 4 << 20,
             ignores_journal: false,
+            compress: false,
+            compresses_on_request: false,
             chosen_segment_size: None,
             #[cfg(target_os = "wasi")]
             monotonic_clock: Clock::NONE,
@@ -208,6 +216,30 @@ impl Options {
     pub fn monotonic_clock(mut self, clock: Clock) -> Self {
         self.monotonic_clock = clock;
         self
+    }
+
+    /// Sets whether sealed segments are compressed. The default is `false`, because proglog 0.7.0 and older cannot read
+    /// them. Reading a compressed log needs no option, and a [size limit](Retention::bytes_max()) counts compressed bytes.
+    ///
+    /// A log opened by `Log::open` compresses on a thread, the newest segment first, and no append waits for that. After
+    /// [`Log::open_on`](crate::Log::open_on), the append that begins a segment compresses the one before. Closing a log
+    /// compresses about 64 MiB more, and leaves the rest to the next opening.
+    ///
+    /// The active segment stays plain. So do damaged segments, those that a snapshot shares through a hard link, and a
+    /// server's streams.
+    #[must_use]
+    pub fn compress(mut self, compress: bool) -> Self {
+        self.compress = compress;
+        self
+    }
+
+    /// Like [`Options::compress`](Self::compress()), but no append compresses: the host calls `Log::compress_briefly`.
+    #[cfg(feature = "internals")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn compress_on_request(mut self, compress: bool) -> Self {
+        self.compresses_on_request = true;
+        self.compress(compress)
     }
 
     /// Replaces the default size of segments by one that suits the size limit.

@@ -104,7 +104,7 @@ impl SegmentReport {
     }
 }
 
-/// The state of an index. An index can be rebuilt from its store, so none of these states implies data loss.
+/// The state of an index. None of these states implies data loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -118,6 +118,9 @@ pub enum IndexState {
     Missing,
     /// The index contradicts the store. Opening the log for writing rebuilds it.
     Disagrees,
+    /// The store is compressed, and its table of blocks is damaged. Do not delete the index, which has the only copy.
+    /// A repair writes both files again.
+    Needed,
 }
 
 /// Bytes at the end of a store that hold no acknowledged record: an incomplete record, an incomplete batch, or space
@@ -262,7 +265,7 @@ pub struct SegmentSummary {
     pub base: Offset,
     /// The offset after the segment's last record.
     pub next: Offset,
-    /// The length of the segment's store, in bytes.
+    /// The length of the segment's store, in bytes. For a compressed store, this is the length of its plain form.
     pub store_bytes: u64,
 }
 

@@ -16,6 +16,7 @@
 
 mod batch;
 mod compare_ahead;
+mod compress;
 mod cut_copy;
 mod drafts;
 mod examine;
@@ -24,6 +25,7 @@ mod files;
 mod kept;
 mod log_end;
 mod open;
+mod output;
 mod recovery;
 mod rewrite;
 mod segment_files;
@@ -31,13 +33,16 @@ mod standalone;
 
 use std::{ops::Range, sync::Arc};
 
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+pub(crate) use self::cut_copy::probe_space;
 pub(crate) use self::{
     batch::Batch,
     compare_ahead::CompareAhead,
+    compress::{Compression, decompress, mark_compressed},
     cut_copy::CutCopy,
     files::{
-        is_own_index, remove_files, remove_index, remove_store, require_unheld, settle_replacement,
-        sync_directory,
+        is_own_index, remove_file, remove_files, remove_index, remove_store, require_unheld,
+        settle_replacement, sync_directory,
     },
     kept::{keep_ranges, may_be_set_aside, remove_kept},
     open::{Opened, Place},
@@ -45,8 +50,6 @@ pub(crate) use self::{
     rewrite::{RecordFilter, Removed, Rewritten, create_gap_segment},
     segment_files::SegmentFiles,
 };
-#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-pub(crate) use self::{cut_copy::probe_space, files::remove_file};
 pub(crate) use drafts::Draft;
 pub use drafts::Drafts;
 pub use log_end::{Extension, LogEnd};

@@ -2,6 +2,8 @@
 //!
 //! Pass a backend to [`Log::open_on`](crate::Log::open_on).
 
+pub(crate) mod compressed;
+pub(crate) mod contents;
 pub(crate) mod fault;
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 pub(crate) mod fs;
@@ -31,7 +33,7 @@ pub use self::{
 use crate::{
     Error,
     error::BoxedError,
-    file_names::{FORMAT_FILE, check_format},
+    file_names::{COMPRESSED_FORMAT, FORMAT_FILE, check_format},
 };
 
 /// The default backend of a [`Log`](crate::Log): the file system, or memory on targets without a file system.
@@ -212,8 +214,28 @@ pub trait Backend: fmt::Debug {
 pub(crate) fn list_log(backend: &impl Backend) -> Result<Vec<String>, BoxedError> {
     let names = backend.list();
     let names = names.map_err(|e| Error::io("list", backend.name(), e))?;
-    check_format(backend.name(), names.iter().any(|name| name == FORMAT_FILE))?;
+    if names.iter().any(|name| name == FORMAT_FILE) {
+        check_format_file(backend)?;
+    }
     Ok(names)
+}
+
+/// Fails if the [`FORMAT_FILE`] announces a newer format.
+pub(crate) fn check_format_file(backend: &impl Backend) -> Result<(), BoxedError> {
+    let mut content = [0; COMPRESSED_FORMAT.len() + 1];
+    let file = backend.open(FORMAT_FILE, Access::Read);
+    match file.and_then(|it| unreadable::read_around(&it, &mut content, 0, |_| ())) {
+        Ok(bytes) => check_format(backend.name(), &content[..bytes]),
+        // The log was just decompressed.
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        // It is no regular file.
+        Err(e) if e.kind() == io::ErrorKind::InvalidInput => check_format(backend.name(), &[]),
+        Err(e) => Err(Error::io(
+            "read",
+            format!("{}/{FORMAT_FILE}", backend.name()),
+            e,
+        )),
+    }
 }
 
 /// An open file of a [`Backend`]. Each read or write gives its position: the file has no cursor.

@@ -41,7 +41,7 @@ export const GROUPS = {
     programs: ["processes"],
     tests: {
       suites: /^(?!book::|exports::)/,
-      crash: /^(workloads_of_three_steps|other_seeded_workloads|the_search_finds)/,
+      crash: /^(workloads_of_three_steps|other_seeded_workloads|compressing_workloads|the_search_finds)/,
       proglog_server: /^simulator::/,
     },
     shortened: {

@@ -6,6 +6,8 @@ mod truncate;
 mod retain;
 
 mod compact;
+#[cfg(feature = "internals")]
+mod compress;
 mod redact;
 mod verify;
 

@@ -29,7 +29,7 @@ mod reader;
 pub(super) mod recover;
 mod retainer;
 pub(super) mod retries;
-mod rewriter;
+pub(super) mod rewriter;
 mod scheduler;
 pub(super) mod segments;
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
@@ -70,7 +70,7 @@ use self::{
 use crate::{
     Error, Offset, Options, Result,
     error::BoxedError,
-    file_names::is_snapshot,
+    file_names::{FORMAT_FILE, is_snapshot},
     report::Report,
     segment::remove_files,
     storage::{Backend, list_log},
@@ -91,7 +91,7 @@ pub(super) struct Shared<B: Backend> {
     pub(super) space: Arc<DiskSpace<B>>,
     pub(super) scheduler: Arc<Scheduler<B>>,
     pub(super) retainer: Arc<Retainer<B>>,
-    pub(super) rewriter: Rewriter<B>,
+    pub(super) rewriter: Arc<Rewriter<B>>,
     pub(super) producers: Arc<Producers<B>>,
     pub(super) truncator: Arc<Truncator<B>>,
     pub(super) reader: Arc<Reader<B>>,
@@ -139,7 +139,8 @@ impl<B: Backend> Shared<B> {
         let truncator = Arc::new(Truncator::new(&commit, &outbox, opened.has_kept_files));
         let producers = Arc::new(Producers::new(&reader, &writer));
         let retainer = Arc::new(Retainer::new(&truncator, &reader));
-        let scheduler = Arc::new(Scheduler::new(&retainer, &commit));
+        let rewriter = Arc::new(Rewriter::new(&truncator, &outbox));
+        let scheduler = Arc::new(Scheduler::new(&retainer, &rewriter, &commit));
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
         let space = Arc::new(DiskSpace::new(&scheduler, &truncator, &outbox));
         if read_only {
@@ -165,7 +166,7 @@ impl<B: Backend> Shared<B> {
                 &producers,
                 &commit,
             ),
-            rewriter: Rewriter::new(&truncator, &outbox),
+            rewriter,
             #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
             space,
             scheduler,
@@ -215,6 +216,18 @@ impl<B: Backend> Shared<B> {
             self.status.finish_close();
             return Ok(());
         }
+        if self.directory.options().compress {
+            // Go on for a moment, or a short program would never finish a segment.
+            self.scheduler.compressor().stop();
+            // Make the records safe first. If that fails, so does the close.
+            if self
+                .finish_queued_async()
+                .and_then(|()| self.appender.sync())
+                .is_ok()
+            {
+                self.rewriter.compress_some();
+            }
+        }
         // A failure poisons the log, so that closing another clone reports it too.
         let closed = self.close_with(|leader, writer| leader.seal_with_active(writer));
         closed.unwrap_or_else(|| self.status.check_poisoned())
@@ -250,6 +263,7 @@ impl<B: Backend> Shared<B> {
         let done = {
             // Let running operations finish, because they must not be refused halfway.
             let _rewriting = self.rewriter.lock();
+            self.rewriter.cancel_compression();
             let _removing = self.truncator.lock();
             let leader = self.commit.lead();
             let mut writer = self.writer.lock_unchecked();
@@ -278,7 +292,8 @@ impl<B: Backend> Shared<B> {
 
 /// Removes the files of the segments with these base offsets and of the outbox, and then the directory if it is empty.
 pub(super) fn remove_log(backend: &impl Backend, bases: &[Offset]) -> Result<(), BoxedError> {
-    if list_log(backend).is_ok_and(|names| is_snapshot(&names)) {
+    let names = list_log(backend).unwrap_or_default();
+    if is_snapshot(&names) {
         directory::remove_snapshot_files(backend)?;
     }
     crate::segment::require_unheld(backend, bases)?;
@@ -286,6 +301,9 @@ pub(super) fn remove_log(backend: &impl Backend, bases: &[Offset]) -> Result<(),
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     for name in [outbox::OUTBOX_COPY, outbox::OUTBOX_FILE] {
         crate::segment::remove_file(backend, name)?;
+    }
+    if names.iter().any(|name| name == FORMAT_FILE) {
+        crate::segment::remove_file(backend, FORMAT_FILE)?;
     }
     let directory = backend.remove_directory();
     directory.map_err(|e| Error::io("remove directory", backend.name(), e))

@@ -220,9 +220,10 @@ pub(super) fn examine<F: BackendFile>(
         }
     }
     let skipped = scanned.first.since(base);
-    let state = match index {
-        Some(index) => index_state(index, skipped, &scanned.entries)?,
-        None => IndexState::Missing,
+    let state = match (store.compressed(), index) {
+        (Some(compressed), _) => compressed.index_state(),
+        (None, Some(index)) => index_state(index, skipped, &scanned.entries)?,
+        (None, None) => IndexState::Missing,
     };
     memory::require(size_of_val(&*scanned.damage) + size_of_val(&*scanned.gaps.lost_stretches))?;
     let report = SegmentReport {

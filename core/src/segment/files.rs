@@ -149,7 +149,12 @@ pub(super) fn replace_contents<B: Backend>(
     name: &str,
     bytes: &[u8],
 ) -> Result<(), BoxedError> {
-    let fill = |file: B::File| file.write_at(bytes, 0).and_then(|()| file.sync());
+    let fill = |file: B::File| {
+        file.write_at(bytes, 0)?;
+        // In a browser, the file could otherwise end in zeros after a kill.
+        file.set_len(bytes.len() as u64)?;
+        file.sync()
+    };
     write_cut_copy(backend, name, fill)
         .map_err(|e| Error::io("replace", file_path(backend, name), e).unchanged())?;
     replace_file(backend, &format!("{name}{CUT_SUFFIX}"), name)?;

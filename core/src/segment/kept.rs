@@ -4,15 +4,16 @@ use std::ops::Range;
 
 use super::{
     files::{open_file, remove_file, sync_directory},
-    rewrite::copy_store,
+    rewrite::{copy_store, write_copy},
 };
 use crate::{
     Error, Offset, Record,
     error::BoxedError,
-    file_names::{damaged_base, is_set_aside},
+    file_names::{damaged_base, is_set_aside, store_name},
+    format::table::STORE_MAGIC,
     memory,
     steps::pause,
-    storage::{Access, Backend, list_log, unreadable::read_around, zeros},
+    storage::{Access, Backend, compressed::Compressed, list_log, unreadable::read_around, zeros},
 };
 
 /// How many bytes are searched in one step.
@@ -22,14 +23,40 @@ const PATTERN_BYTES_MAX: usize = 64;
 
 /// Durably copies ascending `ranges` of a segment's store to the same positions of the file `name`, which has zeros
 /// elsewhere. Even after a crash, the file is either complete or missing. Unreadable bytes are replaced by `0xff`.
+///
+/// A damaged block of a compressed store is kept as it is, after the store's first bytes.
 pub(crate) fn keep_ranges<B: Backend>(
     backend: &B,
     base: Offset,
     name: &str,
     ranges: &[Range<u64>],
 ) -> Result<(), BoxedError> {
-    copy_store(backend, base, name, ranges, |file, buffer, at| {
-        read_around(file, buffer, at, |_| ())
+    let Some(compressed) = Compressed::open(backend, base)? else {
+        return copy_store(backend, base, name, ranges, |file, buffer, at| {
+            read_around(file, buffer, at, |_| ())
+        });
+    };
+    let (table, failed) = (compressed.table(), |e| {
+        Error::io("read", store_name(base), e)
+    });
+    write_copy(backend, base, name, &mut |out| {
+        for range in ranges {
+            out.skip_to(range.start.max(out.end()))?;
+            let blocks = (table.block_at(range.start)..).map_while(|n| Some((n, table.block(n)?)));
+            for (number, [from, to]) in blocks.take_while(|it| it.1[0].plain < range.end) {
+                let decoded = compressed.decoded(number, [from, to]).map_err(failed)?;
+                if decoded.is_damaged {
+                    out.put(&STORE_MAGIC)?;
+                    out.put(&compressed.stored([from, to]).map_err(failed)?)?;
+                    continue;
+                }
+                let [start, end] = [range.start, range.end].map(|at| {
+                    usize::try_from(at.clamp(from.plain, to.plain) - from.plain).unwrap_or(0)
+                });
+                out.put(&decoded.bytes[start..end])?;
+            }
+        }
+        Ok(())
     })
 }
 
@@ -71,7 +98,7 @@ pub(crate) async fn may_be_set_aside<B: Backend>(backend: &B, record: &Record) -
 }
 
 /// Returns whether a file has the record's checksum, or both ends of its value. One of the two is left even in a copy
-/// with a damaged byte. The key stands for an empty value.
+/// with a damaged byte. The key stands for an empty value. A compressed block may hold any record.
 async fn has_copy<B: Backend>(
     backend: &B,
     name: &str,
@@ -89,10 +116,11 @@ async fn has_copy<B: Backend>(
         &frame[frame.len().saturating_sub(size_of::<u64>())..],
         &data[..bytes],
         &data[data.len() - bytes..],
+        &STORE_MAGIC,
     ];
     let file = open_file(backend, name, Access::Read)?;
     let mut chunk = memory::zeroed(CHUNK_BYTES)?;
-    let (mut position, mut found) = (0, [false; 3]);
+    let (mut position, mut found) = (0, [false; 4]);
     loop {
         let mut is_unreadable = false;
         let read = read_around(&file, &mut chunk, position, |_| is_unreadable = true);
@@ -100,8 +128,8 @@ async fn has_copy<B: Backend>(
         for (is_found, pattern) in found.iter_mut().zip(patterns) {
             *is_found = *is_found || contains(&chunk[..read], pattern);
         }
-        let [has_checksum, has_start, has_end] = found;
-        let may_have_copy = is_unreadable || has_checksum || has_start && has_end;
+        let [has_checksum, has_start, has_end, has_block] = found;
+        let may_have_copy = is_unreadable || has_block || has_checksum || has_start && has_end;
         if may_have_copy || read < CHUNK_BYTES {
             return Ok(may_have_copy);
         }

@@ -87,6 +87,7 @@ impl LogEnd {
             return Ok(None);
         };
         if index.file_bytes()? != Some(index.entries() * ENTRY_BYTES)
+            || store.compressed().is_some()
             || store.is_shared()?
             || index.is_shared()?
         {

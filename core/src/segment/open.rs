@@ -1,11 +1,12 @@
 //! Creates, opens, recovers and truncates segments.
 
-use std::io;
+use std::{io, sync::Arc};
 
 use super::{
     Segment, SegmentFiles,
     batch::map_only_whole_batches,
     compare_ahead::compared_end,
+    compress::restore_index,
     examine::{
         Ending, at_rest, closed_cleanly, confirmed_by_index, confirmed_end, examine, frame_before,
         last_confirmed, takes_appends,
@@ -24,7 +25,7 @@ use crate::{
     format::{ENTRY_BYTES, FRAME_BYTES_MIN, Framed, LENGTH_BYTES, RECORD_BYTES_LIMIT},
     index::{Index, LONE_ENTRY_BYTES_MAX, bytes_in_memory},
     report::{IndexState, SegmentReport},
-    storage::{Access, Backend, BackendFile, zeros},
+    storage::{Access, Backend, BackendFile, compressed::Compressed, contents::Contents, zeros},
     store::StoreFile,
 };
 
@@ -160,13 +161,28 @@ impl<B: Backend> Segment<B> {
         writable: bool,
         options: &Options,
     ) -> Result<Option<Opened<B>>, BoxedError> {
-        if let (store, Some(index)) = Self::open_files(backend, base, place, writable, options)?
-            && let Some(Ending { next, last, .. }) = match place {
-                Place::Last => at_rest(&store, &index, base)?,
-                Place::Sealed { .. } => closed_cleanly(&store, &index, base)?,
+        let (store, Some(index)) = Self::open_files(backend, base, place, writable, options)?
+        else {
+            return Ok(None);
+        };
+        let overlaps = |next| matches!(place, Place::Sealed { next: limit } if next > limit);
+        if let Some(compressed) = store.compressed() {
+            if writable && restore_index(backend, base, compressed)? {
+                return Self::recover_closed(backend, base, place, false, options);
             }
-            && !matches!(place, Place::Sealed { next: limit } if next > limit)
-        {
+            let next = base.plus(compressed.entries());
+            return Ok((!overlaps(next)).then(|| Opened {
+                segment: Self::of(base, next, store, index, options, true),
+                report: None,
+                takes_appends: false,
+                durable: next,
+            }));
+        }
+        let ending = match place {
+            Place::Last => at_rest(&store, &index, base)?,
+            Place::Sealed { .. } => closed_cleanly(&store, &index, base)?,
+        };
+        if let Some(Ending { next, last, .. }) = ending.filter(|it| !overlaps(it.next)) {
             let mut is_shared = false;
             if writable && matches!(place, Place::Last) {
                 is_shared = store.is_shared()? || index.is_shared()?;
@@ -252,6 +268,7 @@ impl<B: Backend> Segment<B> {
             files = Self::open_files(backend, base, place, writable, options)?;
         }
         let (store, index) = files;
+        let writable = writable && store.compressed().is_none();
         let confirmed = confirmed_by_index(&store, index.as_ref(), base)?;
         let (mut store, scanned, report) = if is_active {
             Self::scan_durably(
@@ -537,8 +554,8 @@ impl<B: Backend> Segment<B> {
     ) -> Result<bool, BoxedError> {
         let (store, index) =
             Self::open_files(backend, base, Place::Sealed { next }, false, options)?;
-        let Some(index) = index else {
-            return Ok(false);
+        let Some(index) = index.filter(|_| store.compressed().is_none()) else {
+            return Ok(store.compressed().is_some());
         };
         let closed = closed_cleanly(&store, &index, base)?;
         let expected_end = Self::gap_before(backend, next)?.unwrap_or(next);
@@ -605,8 +622,8 @@ impl<B: Backend> Segment<B> {
 
     /// Returns the first offset of the gap that this segment begins with, if that gap begins before the segment's base.
     pub(crate) fn gap_before(backend: &B, base: Offset) -> Result<Option<Offset>, BoxedError> {
-        let name = store_name(base);
-        let store = StoreFile::new(open_file(backend, &name, Access::Read)?, name)?;
+        let contents = Self::open_store(backend, base, Access::Read)?;
+        let store = StoreFile::<B::File>::new(contents, store_name(base))?;
         Ok(leading_gap(&store, base)?.map(|(gap, _)| gap.first))
     }
 
@@ -653,13 +670,21 @@ impl<B: Backend> Segment<B> {
         // Measure the index before the store. If another process is appending, the store then has every record that the
         // index confirms.
         let name = index_name(base);
-        let index = match open_file(backend, &name, access) {
+        let mut index = match open_file(backend, &name, access) {
             Ok(file) => Some(Index::of(file, name, options.index_bytes_max)?),
             Err(e) if e.is_not_found() => None,
             Err(e) => return Err(e),
         };
-        let name = store_name(base);
-        let store = StoreFile::new(open_file(backend, &name, access)?, name)?;
+        let contents = Self::open_store(backend, base, access)?;
+        if let Contents::Store(compressed) = &contents {
+            let entries = Contents::Index(Arc::clone(compressed));
+            index = Some(Index::of(
+                entries,
+                index_name(base),
+                options.index_bytes_max,
+            )?);
+        }
+        let store = StoreFile::new(contents, store_name(base))?;
         if let Some(index) = index.as_ref().filter(|_| !write)
             && index.is_removed()?
         {
@@ -674,6 +699,18 @@ impl<B: Backend> Segment<B> {
             store.allow_mapping_whole_file();
         }
         Ok((store, index))
+    }
+
+    fn open_store(
+        backend: &B,
+        base: Offset,
+        access: Access,
+    ) -> Result<Contents<B::File>, BoxedError> {
+        let name = store_name(base);
+        match Compressed::of(backend, base, open_file(backend, &name, access)?) {
+            Ok(found) => Ok(found.map_or_else(Contents::Plain, |it| Contents::Store(it.into()))),
+            Err(e) => Err(Error::io("read", name, e).unchanged()),
+        }
     }
 
     /// Returns whether the segment's index has any bytes. If it has, all earlier segments were sealed. The index gets
@@ -701,8 +738,9 @@ impl<B: Backend> Segment<B> {
         if next.since(base) > bytes_max / FRAME_BYTES_MIN {
             return Ok(false);
         }
-        let (_, index) = Self::open_files(backend, base, Place::Last, false, options)?;
-        Ok(index.is_none_or(|index| base.plus(index.entries()) < next))
+        let (store, index) = Self::open_files(backend, base, Place::Last, false, options)?;
+        let is_short = index.is_none_or(|index| base.plus(index.entries()) < next);
+        Ok(is_short && store.compressed().is_none())
     }
 
     /// Reopens the active segment, and rebuilds its index by scanning the store. The index file changes only when the

@@ -464,11 +464,7 @@ impl<F: BackendFile> Scan<'_, F> {
         } else {
             first.plus(lost.max(1))
         };
-        let reason = if self.window.store().has_unreadable(position..after) {
-            Damaged::Unreadable
-        } else {
-            reason
-        };
+        let reason = (self.window.store()).cause_of_damage(position..after, reason);
         memory::reserve(&mut scanned.damage, 1)?;
         scanned.damage.push(Damage {
             segment: self.base,

@@ -7,16 +7,14 @@ use bytes::Bytes;
 use super::{
     SegmentFiles,
     files::{open_file, remove_file, replace_file, sync_directory},
+    output::{Form, Output},
     recovery::leads,
 };
 use crate::{
     Error, Gap, GapCause, Offset, Result,
     error::{BoxedError, Damaged},
-    file_names::{index_name, rewritten_name, store_name},
-    format::{
-        ENTRY_BYTES, Framed, LENGTH_BYTES, encode_entry, encode_gap, frame_bytes, parse_framed,
-    },
-    index::hole_in,
+    file_names::{CUT_SUFFIX, index_name, rewritten_name, store_name},
+    format::{Framed, LENGTH_BYTES, encode_entry, encode_gap, frame_bytes, parse_framed},
     memory,
     report::Damage,
     steps::{Step, pause},
@@ -41,6 +39,9 @@ pub(crate) type RecordFilter<'a> = dyn FnMut(Offset) -> Option<GapCause> + 'a;
 #[derive(Debug)]
 pub(crate) struct Rewritten {
     base: Offset,
+    /// The temporary names of the store and the index.
+    names: (String, String),
+    is_compressed: bool,
     pub(crate) removed: Removed,
 }
 
@@ -59,8 +60,28 @@ pub(crate) struct Removed {
 }
 
 impl Rewritten {
+    pub(super) fn new(base: Offset, is_compressed: bool) -> Self {
+        Self {
+            base,
+            names: copies(base),
+            is_compressed,
+            removed: Removed::default(),
+        }
+    }
+
+    /// Returns plain files with other temporary names, because a truncation does not wait for a rewrite.
+    pub(super) fn for_cut(base: Offset) -> Self {
+        let names = (store_name(base) + CUT_SUFFIX, index_name(base) + CUT_SUFFIX);
+        let plain = Self::new(base, false);
+        Self { names, ..plain }
+    }
+
+    pub(super) fn names(&self) -> &(String, String) {
+        &self.names
+    }
+
     /// Writes the new files and leaves the old ones unchanged. All frames that stay are checked and copied byte for
-    /// byte.
+    /// byte. A compressed segment stays compressed.
     ///
     /// `damage` lists the damaged parts that a scan found. They are left out, and a gap replaces their offsets. Any
     /// other damage is an error.
@@ -74,64 +95,60 @@ impl Rewritten {
         goes: &mut RecordFilter<'_>,
     ) -> Result<Self, BoxedError> {
         let base = segment.base();
-        let (store, index) = copies(base);
+        let form = Form {
+            is_compressed: segment.compressed().is_some(),
+            has_holes: true,
+        };
+        let mut files = Self::new(base, form.is_compressed);
         let written = async {
             let mut copy = Copy {
-                source: Source::new(segment),
-                out: SequentialWriter::new(backend, &store)?,
+                source: Source::at(segment, 0),
+                out: Output::create(backend, &files.names, form)?,
                 base,
                 next: base,
                 gap: None,
-                index: SequentialWriter::new(backend, &index)?,
-                entries: 0,
                 removed: Removed::default(),
             };
             copy.copy(damage, goes).await?;
-            copy.out.finish()?;
-            // Sync the store before the index: the index may only have entries of records that are on stable storage.
-            copy.index.finish()?;
-            Ok(copy.removed)
+            copy.out.finish().map(|()| copy.removed)
         };
-        match written.await {
-            Ok(removed) => Ok(Self { base, removed }),
-            Err(e) => {
-                // Ignore errors: the next open removes leftover files.
-                let _ = remove_file(backend, &store).and_then(|()| remove_file(backend, &index));
-                Err(e)
-            }
-        }
+        files.removed = written.await.inspect_err(|_| files.discard(backend))?;
+        Ok(files)
     }
 
-    /// Replaces the segment's index by the new one. The store must be replaced next. After an error, the index may
-    /// have been replaced, unless [`BoxedError::is_unchanged`] says otherwise.
+    /// Replaces the segment's files by the new ones, durably. At any moment, even after a crash, the store's name refers
+    /// to a complete store. After an error, either may be replaced, unless [`BoxedError::is_unchanged`] says otherwise.
     ///
-    /// Replacing the index first has two purposes. A reader that opens the index, then the store, and finds the index
+    /// A plain index comes first, for two purposes. A reader that opens the index, then the store, and finds the index
     /// not yet replaced, cannot have the old index with the new store. And a crash between the two renames leaves the
     /// new store under its temporary name, which tells the next open to rebuild the index.
-    pub(crate) fn install_index<B: Backend>(&self, backend: &B) -> Result<(), BoxedError> {
-        let (_, index) = copies(self.base);
-        replace_file(backend, &index, &index_name(self.base))
+    ///
+    /// A compressed store comes first, because it needs no index.
+    pub(crate) fn install<B: Backend>(&mut self, backend: &B) -> Result<(), BoxedError> {
+        let (store, index) = (store_name(self.base), index_name(self.base));
+        let mut renames = [(&self.names.1, &index), (&self.names.0, &store)];
+        if self.is_compressed {
+            renames.reverse();
+        }
+        for (is_first, (from, to)) in [true, false].into_iter().zip(renames) {
+            if *to == store {
+                // Ask as late as possible, because a snapshot can link the store at any time.
+                let is_shared = backend.open(to, Access::Read).and_then(|it| it.is_shared());
+                self.removed.was_shared = is_shared.unwrap_or(false);
+            }
+            match replace_file(backend, from, to) {
+                Err(e) if !is_first => return Err(Error::from(e).into()),
+                replaced => replaced?,
+            }
+            sync_directory(backend)?;
+        }
+        Ok(())
     }
 
-    /// Replaces the segment's store by the new one, durably. At any moment, even after a crash, the store's name refers
-    /// to a complete store.
-    pub(crate) fn install_store<B: Backend>(&mut self, backend: &B) -> Result<(), BoxedError> {
-        let (store, _) = copies(self.base);
-        sync_directory(backend)?;
-        // Ask as late as possible, because a snapshot can link the store at any time.
-        let name = store_name(self.base);
-        let is_shared = backend
-            .open(&name, Access::Read)
-            .and_then(|it| it.is_shared());
-        self.removed.was_shared = is_shared.unwrap_or(false);
-        replace_file(backend, &store, &name)?;
-        sync_directory(backend)
-    }
-
-    /// Removes the new files.
+    /// Removes the new files. Ignores errors: the next open removes leftover files.
     pub(crate) fn discard<B: Backend>(&self, backend: &B) {
-        let (store, index) = copies(self.base);
-        let _ = remove_file(backend, &store).and_then(|()| remove_file(backend, &index));
+        let (store, index) = &self.names;
+        let _ = remove_file(backend, store).and_then(|()| remove_file(backend, index));
     }
 }
 
@@ -155,15 +172,12 @@ pub(super) fn copy_store<B: Backend>(
 ) -> Result<(), BoxedError> {
     let store = store_name(base);
     let file = open_file(backend, &store, Access::Read)?;
-    // If a crash leaves this file behind, it is removed when the log is opened.
-    let copy = rewritten_name(&store);
     let length = file
         .len()
         .map_err(|e| Error::io("inspect", &store, e).unchanged())?;
     let length = usize::try_from(length).unwrap_or(usize::MAX);
     let mut chunk = memory::zeroed(CHUNK_BYTES.min(length))?;
-    let mut out = SequentialWriter::new(backend, &copy).map_err(BoxedError::unchanged)?;
-    let mut write = || {
+    write_copy(backend, base, name, &mut |out| {
         for range in ranges {
             out.skip_to(range.start.max(out.end()))?;
             while out.end() < range.end {
@@ -176,9 +190,24 @@ pub(super) fn copy_store<B: Backend>(
                 }
             }
         }
-        out.finish()
-    };
-    if let Err(e) = write() {
+        Ok(())
+    })
+}
+
+/// Fills a new file.
+type Fill<'a, G> = &'a mut dyn FnMut(&mut SequentialWriter<G>) -> Result<(), BoxedError>;
+
+/// Like [`copy_store`], with a function that writes the copy.
+pub(super) fn write_copy<B: Backend>(
+    backend: &B,
+    base: Offset,
+    name: &str,
+    fill: Fill<'_, B::File>,
+) -> Result<(), BoxedError> {
+    // If a crash leaves this file behind, it is removed when the log is opened.
+    let copy = rewritten_name(&store_name(base));
+    let mut out = SequentialWriter::new(backend, &copy).map_err(BoxedError::unchanged)?;
+    if let Err(e) = fill(&mut out).and_then(|()| out.finish()) {
         // A partial copy could keep the disk full.
         let _ = remove_file(backend, &copy);
         return Err(e.unchanged());
@@ -221,15 +250,12 @@ fn in_the_way<B: Backend>(e: BoxedError, backend: &B, name: &str) -> BoxedError 
 /// State of a segment while it is being copied.
 struct Copy<'a, F, G: BackendFile> {
     source: Source<'a, F>,
-    out: SequentialWriter<G>,
+    out: Output<G>,
     base: Offset,
     /// The first offset that is not copied yet.
     next: Offset,
     /// A pending gap that ends at `next`. It is held back so that adjacent gaps can be merged.
     gap: Option<Gap>,
-    index: SequentialWriter<G>,
-    /// Number of entries in the new index.
-    entries: u64,
     removed: Removed,
 }
 
@@ -246,9 +272,9 @@ impl<F: BackendFile, G: BackendFile> Copy<'_, F, G> {
         while self.source.position < end {
             let position = self.source.position;
             if step.is_full_after(position - mem::replace(&mut counted, position)) {
-                if cfg!(target_os = "wasi") && self.out.end() - synced >= SYNCED_BYTES {
-                    self.out.finish()?;
-                    synced = self.out.end();
+                if cfg!(target_os = "wasi") && self.out.plain_bytes() - synced >= SYNCED_BYTES {
+                    self.out.sync_store()?;
+                    synced = self.out.plain_bytes();
                 }
                 pause().await;
             }
@@ -269,8 +295,9 @@ impl<F: BackendFile, G: BackendFile> Copy<'_, F, G> {
                         self.removed.record_bytes += bytes;
                     } else {
                         self.write_gap()?;
-                        self.push_entries(self.next.next())?;
-                        self.out.put(&self.source.bytes_of_frame(bytes)?)?;
+                        self.next = self.next.next();
+                        let frame = self.source.bytes_of_frame(bytes)?;
+                        self.out.put(&frame, self.next.since(self.base))?;
                     }
                     self.source.position += bytes;
                 }
@@ -288,7 +315,7 @@ impl<F: BackendFile, G: BackendFile> Copy<'_, F, G> {
         if self.next < self.source.segment.next_offset() {
             return Err(self.damaged(Damaged::Missing));
         }
-        self.removed.store_bytes = self.out.end();
+        self.removed.store_bytes = self.out.plain_bytes();
         Ok(())
     }
 
@@ -329,49 +356,32 @@ impl<F: BackendFile, G: BackendFile> Copy<'_, F, G> {
 
     fn write_gap(&mut self) -> Result<(), BoxedError> {
         if let Some(gap) = self.gap.take() {
-            self.push_entries(gap.next())?;
-            self.out.put(&encode_gap(gap))?;
+            (self.out).put(&encode_gap(gap), gap.next().since(self.base))?;
         }
-        Ok(())
-    }
-
-    /// Extends the new index up to offset `next`. The added entries point to the frame that is written next.
-    fn push_entries(&mut self, next: Offset) -> Result<(), BoxedError> {
-        let mut hole = hole_in(self.entries..next.since(self.base));
-        while self.entries < next.since(self.base) {
-            if let Some(hole) = hole.take_if(|hole| hole.start == self.entries) {
-                self.index.skip_to(hole.end * ENTRY_BYTES)?;
-                self.entries = hole.end;
-            }
-            let n = u32::try_from(self.entries).map_err(|_| self.damaged(Damaged::Misplaced))?;
-            self.index.put(&encode_entry(n, self.out.end()))?;
-            self.entries += 1;
-        }
-        self.next = self.next.max(next);
         Ok(())
     }
 }
 
 /// Reads the store that is being copied, one part at a time.
-struct Source<'a, F> {
+pub(super) struct Source<'a, F> {
     segment: &'a SegmentFiles<F>,
-    position: u64,
+    pub(super) position: u64,
     start: u64,
     bytes: Bytes,
 }
 
 impl<'a, F: BackendFile> Source<'a, F> {
-    fn new(segment: &'a SegmentFiles<F>) -> Self {
+    pub(super) fn at(segment: &'a SegmentFiles<F>, position: u64) -> Self {
         Self {
             segment,
-            position: 0,
-            start: 0,
+            position,
+            start: position,
             bytes: Bytes::new(),
         }
     }
 
     /// Reads and checks the frame at the current position. `damaged_from` is the position of the next known damage.
-    fn frame(
+    pub(super) fn frame(
         &mut self,
         damaged_from: Option<u64>,
     ) -> Result<Result<(Framed, u64), Damaged>, BoxedError> {
@@ -402,11 +412,7 @@ impl<'a, F: BackendFile> Source<'a, F> {
 
     /// Returns the first offset of the frame at `position`, or `None` if there is no valid frame.
     fn first_at(&self, position: u64) -> Result<Option<Offset>, BoxedError> {
-        let mut after = Self {
-            position,
-            ..Self::new(self.segment)
-        };
-        after.start = position;
+        let mut after = Self::at(self.segment, position);
         let room = self.segment.store_bytes() - position;
         let length = after.get(LENGTH_BYTES)?;
         let Some(bytes) = frame_bytes(&length, room) else {
@@ -416,7 +422,7 @@ impl<'a, F: BackendFile> Source<'a, F> {
         Ok(framed.ok().map(|framed| framed.first()))
     }
 
-    fn bytes_of_frame(&mut self, bytes: u64) -> Result<Bytes, BoxedError> {
+    pub(super) fn bytes_of_frame(&mut self, bytes: u64) -> Result<Bytes, BoxedError> {
         self.get(usize::try_from(bytes).unwrap_or(usize::MAX))
     }
 
@@ -461,7 +467,11 @@ impl<G: BackendFile> SequentialWriter<G> {
         })
     }
 
-    fn end(&self) -> u64 {
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(super) fn end(&self) -> u64 {
         self.written + self.waiting.len() as u64
     }
 
@@ -478,7 +488,7 @@ impl<G: BackendFile> SequentialWriter<G> {
     }
 
     /// Seeks forward to `position`, leaving a hole that reads as zeros.
-    fn skip_to(&mut self, position: u64) -> Result<(), BoxedError> {
+    pub(super) fn skip_to(&mut self, position: u64) -> Result<(), BoxedError> {
         self.flush()?;
         self.written = position;
         Ok(())
@@ -504,6 +514,13 @@ impl<G: BackendFile> SequentialWriter<G> {
             }
         }
         Ok(())
+    }
+
+    /// Ends the file here, for one that is read from its end. In a browser, it could otherwise have more zeros after a kill.
+    pub(super) fn fix_length(&mut self) -> Result<(), BoxedError> {
+        self.flush()?;
+        let fixed = self.file.set_len(self.written);
+        fixed.map_err(|e| Error::io("write", &self.name, e))
     }
 
     /// Returns once the whole file is on stable storage.

@@ -14,7 +14,7 @@ use crate::{
     },
     index::Index,
     memory,
-    storage::{BackendFile, prefetch},
+    storage::{BackendFile, compressed::Compressed, prefetch},
     store::StoreFile,
     sync::{
         OnceLock,
@@ -116,6 +116,18 @@ impl<F: BackendFile> SegmentFiles<F> {
     /// Returns whether the store and index files are closed, so that all reads use mapped memory.
     pub(crate) fn is_mapped(&self) -> bool {
         self.store.is_sealed() && !self.index.has_file()
+    }
+
+    pub(crate) fn compressed(&self) -> Option<&Compressed<F>> {
+        self.store.compressed()
+    }
+
+    /// Returns whether the plain index leaves out the entries of long gaps.
+    pub(super) fn has_holes(&self) -> Result<bool, BoxedError> {
+        match self.compressed() {
+            Some(compressed) => Ok(compressed.table().has_holes),
+            None => Ok(self.index.bytes_in_holes()? > 0),
+        }
     }
 
     pub(crate) fn is_index_verified(&self) -> bool {
@@ -319,19 +331,25 @@ impl<F: BackendFile> SegmentFiles<F> {
         Some((layout, whole))
     }
 
-    /// Returns the size of the frames and the index entries.
+    /// Returns the size of the frames and the index entries, or that of their compressed form.
     pub(crate) fn file_bytes(&self) -> u64 {
-        self.store_bytes() + self.index.entries() * ENTRY_BYTES
+        match self.compressed().map(Compressed::file_bytes) {
+            Some((store, index)) => store + index,
+            None => self.store_bytes() + self.index.entries() * ENTRY_BYTES,
+        }
     }
 
-    /// Returns the disk space that the index entries take.
-    pub(crate) fn index_disk_bytes(&self) -> Result<u64, BoxedError> {
-        let bytes = self.index.entries() * ENTRY_BYTES;
-        // Windows and a browser's quota charge for holes. Finding them reads the index, so do that only if it is mostly gaps.
-        if cfg!(any(windows, target_os = "unknown")) || bytes <= self.store_bytes() {
-            return Ok(bytes);
+    /// Returns the disk space that the frames take, and the index entries.
+    pub(crate) fn disk_bytes(&self) -> Result<(u64, u64), BoxedError> {
+        if let Some(compressed) = self.compressed() {
+            return Ok(compressed.file_bytes());
         }
-        Ok(bytes.saturating_sub(self.index.bytes_in_holes()?))
+        let (store, index) = (self.store_bytes(), self.index.entries() * ENTRY_BYTES);
+        // Windows and a browser's quota charge for holes. Finding them reads the index, so do that only if it is mostly gaps.
+        if cfg!(any(windows, target_os = "unknown")) || index <= store {
+            return Ok((store, index));
+        }
+        Ok((store, index.saturating_sub(self.index.bytes_in_holes()?)))
     }
 
     /// Returns how many bytes the store's file and the index's file have after their contents.
@@ -552,11 +570,7 @@ impl<F: BackendFile> SegmentFiles<F> {
         let bytes = frame_bytes(&length[..read], room).unwrap_or(LENGTH_BYTES);
         // Saturate, because a damaged index can hold any position.
         let end = position.saturating_add(bytes as u64);
-        let reason = if self.store.has_unreadable(position..end) {
-            Damaged::Unreadable
-        } else {
-            reason
-        };
+        let reason = self.store.cause_of_damage(position..end, reason);
         BoxedError::from(Error::Corrupt {
             segment: self.base,
             offset,

@@ -188,8 +188,11 @@ impl FsBackend {
         /// Fails if the log in a directory has a newer format. For code that uses the directory without opening the log.
         pub fn check_format(directory: &Path) -> Result<()> {
             let found = system::symlink_metadata(&directory.join(file_names::FORMAT_FILE));
-            let has_file = found.is_ok_and(|it| !it.is_dir());
-            Ok(file_names::check_format(show(directory), has_file)?)
+            match found {
+                Ok(it) if it.is_file() => Ok(super::check_format_file(&Self::inspect(directory)?)?),
+                Ok(it) if !it.is_dir() => Ok(file_names::check_format(show(directory), &[])?),
+                _ => Ok(()),
+            }
         }
     }
 
@@ -212,7 +215,6 @@ impl FsBackend {
 
     /// Opens a directory for reading, even if it is an unfinished copy. Uses system calls instead of mapping: that is
     /// faster for small files, and a failing disk then causes an error instead of SIGBUS.
-    #[cfg(not(target_family = "wasm"))]
     pub(crate) fn inspect(directory: &Path) -> Result<Self, crate::error::BoxedError> {
         let opened = Self::new(directory, 0, None).map(|it| it.file_access(FileAccess::Calls));
         opened.map_err(|e| Error::io("open directory", show(directory), e))

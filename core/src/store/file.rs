@@ -5,12 +5,14 @@ use std::{io, ops::Range, sync::PoisonError};
 use bytes::Bytes;
 
 use crate::{
-    Error,
+    Damaged, Error,
     error::BoxedError,
     format::{LENGTH_BYTES, frame_bytes},
     memory,
     storage::{
         BackendFile, PendingComparison, Tail, Views,
+        compressed::Compressed,
+        contents::Contents,
         unreadable::{BLOCK_BYTES, read_around},
         zeros,
     },
@@ -35,7 +37,7 @@ const GUESSED_BYTES_MAX: usize = 128 << 10;
 #[derive(Debug)]
 pub(crate) struct StoreFile<F> {
     /// `None` once the store is sealed and all of it is mapped.
-    file: Option<F>,
+    file: Option<Contents<F>>,
     name: String,
     /// Length of all frames in bytes.
     end: AtomicU64,
@@ -84,8 +86,11 @@ pub(super) struct TailView {
 }
 
 impl<F: BackendFile> StoreFile<F> {
-    pub(crate) fn new(file: F, name: impl Into<String>) -> Result<Self, BoxedError> {
-        let name = name.into();
+    pub(crate) fn new(
+        file: impl Into<Contents<F>>,
+        name: impl Into<String>,
+    ) -> Result<Self, BoxedError> {
+        let (file, name): (Contents<F>, String) = (file.into(), name.into());
         let length = file.len().map_err(|e| Error::io("inspect", &name, e))?;
         Ok(Self {
             file: Some(file),
@@ -107,6 +112,10 @@ impl<F: BackendFile> StoreFile<F> {
             unreadable: OnceLock::new(),
             reads_around: true,
         })
+    }
+
+    pub(crate) fn compressed(&self) -> Option<&Compressed<F>> {
+        self.file.as_ref()?.compressed()
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -171,7 +180,7 @@ impl<F: BackendFile> StoreFile<F> {
 
     /// Returns whether the file was removed or replaced since it was opened.
     pub(crate) fn is_removed(&self) -> Result<bool, BoxedError> {
-        let removed = self.file.as_ref().map_or(Ok(false), F::is_removed);
+        let removed = self.file.as_ref().map_or(Ok(false), Contents::is_removed);
         removed.map_err(|e| self.failed("inspect", e))
     }
 
@@ -187,7 +196,7 @@ impl<F: BackendFile> StoreFile<F> {
 
     /// Returns whether the file has a second name (a hard link).
     pub(crate) fn is_shared(&self) -> Result<bool, BoxedError> {
-        let shared = self.file.as_ref().map_or(Ok(false), F::is_shared);
+        let shared = self.file.as_ref().map_or(Ok(false), Contents::is_shared);
         shared.map_err(|e| self.failed("inspect", e))
     }
 
@@ -252,6 +261,9 @@ impl<F: BackendFile> StoreFile<F> {
     /// Returns whether any byte in this range is known to be unreadable. Ask this after reading a frame without a
     /// checksum, because nothing else shows that some of its bytes were replaced.
     pub(crate) fn has_unreadable(&self, bytes: Range<u64>) -> bool {
+        if let Some(compressed) = self.compressed() {
+            return compressed.has_damage(bytes);
+        }
         self.unreadable.get().is_some_and(|known| {
             let known = known.lock().unwrap_or_else(PoisonError::into_inner);
             let mut blocks = known
@@ -259,6 +271,15 @@ impl<F: BackendFile> StoreFile<F> {
                 .map(|&at| at..at - at % BLOCK_BYTES + BLOCK_BYTES);
             blocks.any(|block| block.start < bytes.end && bytes.start < block.end)
         })
+    }
+
+    /// Returns why these bytes are damaged. `found` is what they seem to show, which is wrong if they were replaced.
+    pub(crate) fn cause_of_damage(&self, bytes: Range<u64>, found: Damaged) -> Damaged {
+        match (self.has_unreadable(bytes), self.compressed()) {
+            (false, _) => found,
+            (true, None) => Damaged::Unreadable,
+            (true, Some(_)) => Damaged::Checksum,
+        }
     }
 
     /// Reads exactly `bytes` bytes from `position` on, without copying them if possible. The caller must first check
@@ -386,7 +407,7 @@ impl<F: BackendFile> StoreFile<F> {
         self.synced.store(self.written.load(Relaxed), Relaxed);
         // Clear the flag before syncing, so that writes during the sync are caught by the next one.
         if self.unsynced.swap(false, Acquire)
-            && let Err(e) = self.file().and_then(F::sync)
+            && let Err(e) = self.file().and_then(Contents::sync)
         {
             self.assume_unsynced();
             return Err(self.failed("sync", e));
@@ -622,7 +643,7 @@ impl<F: BackendFile> StoreFile<F> {
 
 /// Access to the file, and the changes that `StoreWriter` makes.
 impl<F: BackendFile> StoreFile<F> {
-    pub(super) fn file(&self) -> io::Result<&F> {
+    pub(super) fn file(&self) -> io::Result<&Contents<F>> {
         // Only a sealed store has no open file, and it is never written.
         self.file
             .as_ref()

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use proglog::{
     Durability, Error, Gap, Log, Offset, Record,
+    embed::Compressed,
     report::IndexState,
     storage::{Access, Backend, BackendFile},
 };
@@ -11,7 +12,7 @@ use proglog::{
 use crate::{
     held::{Held, Sent, Stopped},
     sabotage::Disk,
-    workload::{ALPHABET, Random, Step, Workload},
+    workload::{ALPHABET, COMPRESSING_SEEDS, Random, Step, Workload},
 };
 
 /// How the process was stopped.
@@ -77,7 +78,9 @@ fn opens_as_by_a_scan(disk: &Disk, workload: Workload) -> Result<(), String> {
     let name = format!("{last}.index");
     // Skip an empty index: the byte added below would make the earlier segments count as sealed.
     let is_begun = files.get(&name).is_some_and(|index| !index.is_empty());
-    if !is_begun || was_scanned(&open(&disk.killed(), workload)?, last) {
+    // A compressed segment is never scanned.
+    let is_compressed = Compressed::open(&disk.killed(), Offset(last)).is_ok_and(|it| it.is_some());
+    if !is_begun || is_compressed || was_scanned(&open(&disk.killed(), workload)?, last) {
         return Ok(());
     }
     let longer = disk.killed();
@@ -256,7 +259,10 @@ fn stops_again(disk: &Disk, workload: Workload, found: Held, chance: u64) -> Res
     ][random.below(3) as usize];
     let more = match workload {
         // The options depend on the seed modulo 12, so keep that part of the seed.
-        Workload::Seeded(seed) => Workload::Seeded(seed % 12 + 12 * random.below(1 << 20)),
+        Workload::Seeded(seed) => {
+            let first = seed - seed % COMPRESSING_SEEDS;
+            Workload::Seeded(first + seed % 12 + 12 * random.below(1 << 20))
+        }
         Workload::Short { .. } => {
             let number = random.below((ALPHABET.len() as u64).pow(2));
             Workload::Short { steps: 2, number }
@@ -340,7 +346,11 @@ fn sound(log: &Log<Disk>, disk: &Disk) -> Result<(), String> {
     let files = disk.files();
     let mut segments = report.segments.iter();
     match segments.find(|segment| {
-        segment.index == IndexState::Disagrees && is_of_another_store(&files, segment.base)
+        // A compressed store does not use its index.
+        let is_plain = || matches!(Compressed::open(disk, segment.base), Ok(None));
+        segment.index == IndexState::Disagrees
+            && is_plain()
+            && is_of_another_store(&files, segment.base)
     }) {
         Some(segment) => Err(format!("a wrong index: {segment:?}")),
         None => Ok(()),

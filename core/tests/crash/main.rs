@@ -27,7 +27,7 @@ use proglog::{
 use self::{
     sabotage::{Bug, Disk, Prepares},
     search::{Failure, Rules, Stats, search},
-    workload::Workload,
+    workload::{COMPRESSING_SEEDS, Workload},
 };
 
 /// Returns the workloads for a range of seeds. Each test uses its own range.
@@ -81,6 +81,13 @@ fn seeded_workloads_survive_every_stop() {
 #[test]
 fn other_seeded_workloads_survive_every_stop() {
     sound(Rules::Unix, seeds(1_000_000..1_000_008), 10_000);
+}
+
+#[test]
+fn compressing_workloads_survive_every_stop() {
+    let first = COMPRESSING_SEEDS;
+    sound(Rules::Unix, seeds(first..first + 3), 5_000);
+    sound(Rules::Windows, seeds(first + 4..first + 5), 1_000);
 }
 
 #[test]

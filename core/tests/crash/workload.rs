@@ -15,6 +15,9 @@ use crate::{
 /// The number of steps in a seeded workload.
 const STEPS: usize = 10;
 
+/// Seeded workloads compress their segments from this seed on.
+pub(crate) const COMPRESSING_SEEDS: u64 = 12 << 40;
+
 /// The steps that short workloads consist of, in every combination.
 pub(crate) const ALPHABET: [&str; 13] = [
     "small", "large", "batch", "huge", "sync", "before", "after", "reset", "reopen", "reserve",
@@ -95,6 +98,7 @@ impl Workload {
             .segment_bytes_max(segment_bytes_max)
             .index_bytes_max(12 * 20)
             .retention(retention)
+            .compress(matches!(self, Self::Seeded(COMPRESSING_SEEDS..)))
     }
 
     /// Returns the number of bytes that retention keeps, or `None` if it keeps all. Every third seeded workload uses

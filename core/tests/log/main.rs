@@ -7,6 +7,7 @@ mod clones;
 mod compacting;
 mod compaction;
 mod comparing_ahead;
+mod compression;
 mod concurrent_rewrites;
 mod cut_batches;
 mod damage_found;

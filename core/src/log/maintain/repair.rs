@@ -19,7 +19,7 @@ use crate::{
         GAP_ENTRIES_MAX, Place, Rewritten, Segment, create_gap_segment, keep_ranges, sync_directory,
     },
     steps::finish,
-    storage::{Access, Backend},
+    storage::{Access, Backend, compressed::Compressed},
 };
 
 /// The changes that a repair made, or would make.
@@ -298,7 +298,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
                 memory::require(4 * size_of::<Offset>())?;
                 repairing.sound.insert(base, next);
             }
-            repairing.take(base, &Plan::of(&found, next)?)
+            repairing.take(base, &repairing.plan_of(&found, next)?)
         })?;
         let active = self.verify(last, Place::Last)?;
         if !active.damage.is_empty() {
@@ -394,6 +394,19 @@ impl<'a, B: Backend> Repairing<'a, B> {
         Ok(())
     }
 
+    /// Plans the repair of a sealed segment. `next` is the base of the next one.
+    fn plan_of(&self, found: &SegmentReport, next: Offset) -> Result<Plan, BoxedError> {
+        let Some(compressed) = Compressed::open(self.backend, found.base)? else {
+            return Plan::of(found, next);
+        };
+        // The state of the index says nothing about missing records here. Only new files mend a table.
+        let mut found = found.clone();
+        found.index = IndexState::Sound;
+        let mut plan = Plan::of(&found, next)?;
+        plan.is_to_rewrite |= compressed.index_state() != IndexState::Sound;
+        Ok(plan)
+    }
+
     fn verify(&self, base: Offset, place: Place) -> Result<SegmentReport, BoxedError> {
         Segment::verify(self.backend, base, place, false, self.options)
     }
@@ -410,7 +423,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
             // index to cover records that are missing after the segment.
             found.index = index;
         }
-        let plan = Plan::of(&found, next)?;
+        let plan = self.plan_of(&found, next)?;
         self.take(base, &plan)?;
         // Create the gap's segment first. If this segment's index were shortened first, a crash in between could make
         // this segment look unsealed, and recovery would drop all later segments.
@@ -434,8 +447,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
                 &mut |_| None,
             ))?;
             sync_directory(self.backend).inspect_err(|_| written.discard(self.backend))?;
-            written.install_index(self.backend)?;
-            written.install_store(self.backend)?;
+            written.install(self.backend)?;
         } else if !matches!(found.index, IndexState::Sound) {
             // Ignore a failure: the index is derived from the store, so a wrong one loses nothing.
             let _ = Segment::scan_files(self.backend, base, place, true, self.options);

@@ -20,7 +20,7 @@ use super::unfinished::{Unfinished, failed, parent_of};
 use crate::{
     Error, GapCause, Log, Offset, Options, Result,
     error::BoxedError,
-    file_names::{index_base, index_name, store_base, store_name},
+    file_names::{COMPRESSED_FORMAT, FORMAT_FILE, index_base, index_name, store_base, store_name},
     format::{ENTRY_BYTES, encode_entry},
     index::{Index, LONE_ENTRY_BYTES_MAX},
     log::shared::{
@@ -190,6 +190,8 @@ fn copy_files(
     let before: Versions = sealed
         .filter_map(|&base| Some((base, version(source, base).ok()?)))
         .collect();
+    let is_marked = || metadata(&source.join(FORMAT_FILE)).is_ok_and(|it| it.is_file());
+    let was_marked = is_marked();
     let log = Log::open_read_only_on(files, Options::new().as_stored())?;
     let list = log.shared.segments.list_owned();
     let Some(active) = list.active().files().clone() else {
@@ -203,6 +205,9 @@ fn copy_files(
     let mut is_consistent = true;
     for entry in list.entries() {
         let outcome = match entry.next {
+            None if active.compressed().is_some() => {
+                copy_sealed(&log, entry, next, directory, copy_store).map(drop)
+            }
             Some(_) if copied.contains_key(&entry.base) => continue,
             Some(next) => {
                 copy_sealed(&log, entry, next, directory, copy_store).and_then(|version| {
@@ -229,6 +234,11 @@ fn copy_files(
             }
             outcome => outcome?,
         }
+    }
+    // The source is marked before its first segment is compressed, and until its last one is plain again.
+    if was_marked || is_marked() {
+        let mark = directory.join(FORMAT_FILE);
+        fs::write(&mark, COMPRESSED_FORMAT).map_err(|e| failed("write", &mark, e))?;
     }
     // With its cursor, a restored outbox does not deliver again what it had delivered. Copy it after the
     // segments, so that it lies above those that shipping has removed meanwhile.
@@ -332,6 +342,10 @@ fn copy_sealed(
             .map(drop)
         }
     }?;
+    // A compression may have replaced the store since it was measured, or since its index was copied.
+    if self::version(source, entry.base)?.0 != version.0 {
+        return Err(failed("copy", &from, io::ErrorKind::NotFound.into()));
+    }
     Ok(is_closed.then_some(version))
 }
 

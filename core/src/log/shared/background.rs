@@ -10,6 +10,7 @@ use std::{
 
 use super::{
     Shared,
+    rewriter::Step,
     scheduler::UNSEALED_KEPT,
     subscribers::Postponed,
     worker::{Inbox, Worker, alarm::Alarm},
@@ -29,9 +30,11 @@ const IDLE: Duration = Duration::from_secs(5);
 const IDLE_POLL: Duration = Duration::from_secs(1);
 /// After this time without an append, the appends have paused.
 const PAUSE: Duration = Duration::from_millis(50);
+/// Beside synced appends, the compressor rests this many times as long as it works.
+const COMPRESSOR_PAUSES: u32 = 4;
 
 /// Allows a log to start its background threads when there is something to do. Starts the worker at once if segments
-/// can expire by age.
+/// can expire by age, and the compressor if there may be segments for it.
 pub(in crate::log) fn enable(log: &Arc<Shared<FsBackend>>) {
     let spawn = |run: fn(&Shared<FsBackend>)| {
         // A panic in the thread poisons the log: see `PanicGuard`.
@@ -45,6 +48,10 @@ pub(in crate::log) fn enable(log: &Arc<Shared<FsBackend>>) {
     log.scheduler.worker().enable(spawn(run_worker));
     log.scheduler.sealer().enable(spawn(run_sealer));
     log.scheduler.remover().enable(spawn(run_remover));
+    log.scheduler.compressor().enable(spawn(run_compressor));
+    if log.directory.options().compress && log.segments.list().entries().len() > 1 {
+        log.scheduler.compressor().submit(|is_due| *is_due = true);
+    }
     if log.directory.options().retention.age_max.is_some() {
         log.writer.set_retention_due(true);
         log.scheduler.worker().submit(|_| ());
@@ -209,6 +216,29 @@ fn run_remover(log: &Shared<FsBackend>) {
         inbox = remover.lock();
     }
     remover.detach(&mut inbox);
+}
+
+/// The compressor thread's main loop. No append waits for it: segments stay plain until it gets to them.
+fn run_compressor(log: &Shared<FsBackend>) {
+    let compressor = log.scheduler.compressor();
+    let _guard = PanicGuard(log, compressor);
+    let (mut inbox, mut is_outrun) = (compressor.lock(), false);
+    while mem::take(&mut inbox.tasks) && !inbox.is_stopped {
+        drop(inbox);
+        let (began, durable) = (Instant::now(), log.commit.durable());
+        // Ignore errors: one that matters poisons the log, and the next segment tries again.
+        let step = log.rewriter.compress_step().unwrap_or(Step::Idle);
+        if step == Step::Blocked {
+            thread::sleep(PAUSE);
+        } else if !is_outrun && log.commit.durable() != durable {
+            // A busy core slows syncs down. So take it easy, until the writer fills another segment.
+            thread::sleep((began.elapsed() * COMPRESSOR_PAUSES).min(PAUSE));
+        }
+        inbox = compressor.lock();
+        is_outrun |= inbox.tasks;
+        inbox.tasks |= step != Step::Idle;
+    }
+    compressor.detach(&mut inbox);
 }
 
 /// Frees the memory and the disk space that an idle log holds for its next appends.

@@ -209,7 +209,12 @@ impl<B: Backend> Directory<B> {
         }
     }
 
-    fn no_space(&self, action: &'static str, kind: io::ErrorKind, bytes: u64) -> BoxedError {
+    pub(crate) fn no_space(
+        &self,
+        action: &'static str,
+        kind: io::ErrorKind,
+        bytes: u64,
+    ) -> BoxedError {
         let mut short = format!("not enough disk space: {bytes} more bytes needed");
         if let Ok(Some(available)) = self.backend.available_bytes() {
             short += &format!(", {available} available");

@@ -10,8 +10,8 @@ use crate::{
     Error, Offset, Options, Result,
     error::BoxedError,
     file_names::{
-        cut_name, damaged_base, index_base, is_garbage, is_snapshot, replacement_target,
-        rewritten_to, store_base,
+        FORMAT_COPY, cut_name, damaged_base, index_base, is_garbage, is_snapshot,
+        replacement_target, rewritten_to, store_base,
     },
     memory,
     report::Report,
@@ -428,7 +428,7 @@ fn remove_leftovers<B: Backend>(
 ) -> Result<(), BoxedError> {
     let mut removed = false;
     for name in names {
-        let is_copy = cut_name(name).is_some();
+        let is_copy = cut_name(name).is_some() || name == FORMAT_COPY;
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
         let is_copy = is_copy || name == super::outbox::OUTBOX_COPY;
         if index_base(name).is_some_and(|base| !held.contains(&base))

@@ -203,7 +203,7 @@ impl<B: Backend> Retainer<B> {
         let leaving = list.entries().iter().take_while(|it| it.base < from);
         let known_bytes = leaving.map(|it| {
             let known = it.retention_cache();
-            known.store_bytes.unwrap_or(0) + known.index_bytes.unwrap_or(0)
+            known.disk_bytes.map_or(0, |(store, index)| store + index)
         });
         self.leaving_bytes.store(known_bytes.sum(), SeqCst);
         // The list keeps the active segment's files open, and they may be removed too.

@@ -1,7 +1,11 @@
-//! Rewrites sealed segments without some of their records.
+//! Rewrites sealed segments without some of their records, or compressed.
+
+mod compress;
 
 use std::sync::Arc;
 
+use self::compress::Progress;
+pub(crate) use self::compress::Step;
 use super::{
     directory::Directory,
     outbox::Outbox,
@@ -13,16 +17,23 @@ use super::{
 use crate::{
     Damaged, Result,
     error::BoxedError,
-    segment::{RecordFilter, Removed, Rewritten, Segment, SegmentFiles, require_unheld},
+    segment::{RecordFilter, Removed, Rewritten, Segment, SegmentFiles},
     steps::pause,
     storage::Backend,
-    sync::{Mutex, MutexGuard, lock},
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+        lock,
+    },
 };
 
-/// Replaces the files of sealed segments, for compaction and redaction.
+/// Replaces the files of sealed segments, for compaction, redaction and compression.
 pub(crate) struct Rewriter<B: Backend> {
-    /// Held for a whole compaction or redaction, and while the log is being closed.
+    /// Held for a whole compaction or redaction, for a step of a compression, and while the log is being closed.
     rewriting: Mutex<()>,
+    /// How many threads wait for `rewriting`.
+    waiting: AtomicUsize,
+    compression: Mutex<Progress<B>>,
     truncator: Arc<Truncator<B>>,
     outbox: Arc<Outbox<B>>,
     segments: Arc<Segments<B>>,
@@ -35,6 +46,8 @@ impl<B: Backend> Rewriter<B> {
         let writer = truncator.commit().writer();
         Self {
             rewriting: Mutex::default(),
+            waiting: 0.into(),
+            compression: Mutex::default(),
             truncator: Arc::clone(truncator),
             outbox: Arc::clone(outbox),
             segments: Arc::clone(writer.segments()),
@@ -44,7 +57,10 @@ impl<B: Backend> Rewriter<B> {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, ()> {
-        lock(&self.rewriting)
+        self.waiting.fetch_add(1, Relaxed);
+        let rewriting = lock(&self.rewriting);
+        self.waiting.fetch_sub(1, Relaxed);
+        rewriting
     }
 
     /// Takes the rewriter's lock, so that no other thread rewrites segments. Also returns a slot that records all cuts
@@ -64,6 +80,7 @@ impl<B: Backend> Rewriter<B> {
         entry: &Arc<SegmentEntry<B>>,
         should_remove: &mut RecordFilter<'_>,
     ) -> Result<Option<Removed>, BoxedError> {
+        self.cancel_compression();
         let backend = &*self.directory.begin_write()?;
         let written = match self.open_to_rewrite(entry) {
             Ok(segment) => {
@@ -72,40 +89,25 @@ impl<B: Backend> Rewriter<B> {
             }
             Err(e) => Err(e),
         };
-        if written.is_err() {
-            // Wait for a running truncation, which removes files before it replaces the segment list.
-            drop(self.truncator.lock());
-        }
-        let mut written = match written {
+        let written = match written {
             // A truncation may have removed the segment's files.
-            Err(_) if !self.segments.list().has(entry) => return Ok(None),
+            Err(_) if !self.is_listed(entry) => return Ok(None),
             written => written?,
         };
         let synced = self.directory.sync();
         synced.inspect_err(|_| written.discard(backend))?;
         pause().await;
-        let _removing = self.truncator.lock();
-        let ready =
-            (self.status.check_open()).and_then(|()| require_unheld(backend, &[entry.base]));
-        ready.inspect_err(|_| written.discard(backend))?;
-        let mut index_in_place = Ok(());
-        let put_in_place = |backend: &B| match written.install_index(backend) {
-            Err(e) if e.is_unchanged() => {
-                index_in_place = Err(e);
-                Ok(false)
-            }
-            put => put
-                .and_then(|()| written.install_store(backend))
-                .map(|()| true),
-        };
-        let replaced =
-            (self.segments).replace_files(entry, || self.directory.write(put_in_place))?;
+        let removing = self.truncator.lock();
+        let removed = self.truncator.install(&removing, backend, entry, written)?;
         self.outbox.count_rewrite();
-        if !replaced {
-            written.discard(backend);
-            index_in_place?;
-        }
-        Ok(replaced.then_some(written.removed))
+        Ok(removed)
+    }
+
+    /// Returns whether a segment is still in the log. Waits for a running truncation, which removes files before it
+    /// replaces the list.
+    fn is_listed(&self, entry: &Arc<SegmentEntry<B>>) -> bool {
+        drop(self.truncator.lock());
+        self.segments.list().has(entry)
     }
 
     /// Opens a sealed segment. Fails if its store has lost its last records and its index still lists them. With the

@@ -15,6 +15,7 @@ use super::{
     commit::{CompletedSync, GroupCommit},
     directory::Directory,
     retainer::Retainer,
+    rewriter::Rewriter,
     segments::Segments,
     worker::Worker,
     writer::WriterState,
@@ -53,23 +54,32 @@ pub(crate) struct Scheduler<B: Backend> {
     sealer: Worker<bool>,
     /// Its task is set if it should search for expired segments.
     remover: Worker<bool>,
+    /// Compresses sealed segments. Its task is whether there may be new ones.
+    compressor: Worker<bool>,
     /// Whether the worker is waiting for a pause in the appends.
     awaits_pause: AtomicBool,
     retainer: Arc<Retainer<B>>,
+    rewriter: Arc<Rewriter<B>>,
     commit: Arc<GroupCommit<B>>,
     segments: Arc<Segments<B>>,
     directory: Arc<Directory<B>>,
 }
 
 impl<B: Backend> Scheduler<B> {
-    pub(crate) fn new(retainer: &Arc<Retainer<B>>, commit: &Arc<GroupCommit<B>>) -> Self {
+    pub(crate) fn new(
+        retainer: &Arc<Retainer<B>>,
+        rewriter: &Arc<Rewriter<B>>,
+        commit: &Arc<GroupCommit<B>>,
+    ) -> Self {
         let writer = commit.writer();
         Self {
             worker: Arc::default(),
             sealer: Worker::default(),
             remover: Worker::default(),
+            compressor: Worker::default(),
             awaits_pause: false.into(),
             retainer: Arc::clone(retainer),
+            rewriter: Arc::clone(rewriter),
             commit: Arc::clone(commit),
             segments: Arc::clone(writer.segments()),
             directory: Arc::clone(writer.directory()),
@@ -78,6 +88,10 @@ impl<B: Backend> Scheduler<B> {
 
     pub(crate) fn worker(&self) -> &Arc<Worker<Tasks<B>>> {
         &self.worker
+    }
+
+    pub(crate) fn compressor(&self) -> &Worker<bool> {
+        &self.compressor
     }
 
     /// Schedules the work that follows the end of a segment. A log without threads does it on the calling thread, which
@@ -89,6 +103,15 @@ impl<B: Backend> Scheduler<B> {
             if !self.sealer.submit(|_| ()) && self.segments.unsealed().count() >= UNSEALED_KEPT {
                 self.commit.seal_to_fewer_than(UNSEALED_KEPT)?;
             }
+        }
+        let options = self.directory.options();
+        if options.compress
+            && !self.compressor.submit(|is_due| *is_due = true)
+            && !self.compressor.is_enabled()
+            && !options.compresses_on_request
+        {
+            self.rewriter.compress_some();
+            self.directory.status().check_poisoned()?;
         }
         if !self.retainer.is_due() || self.worker.submit(|tasks| tasks.retain = true) {
             return Ok(());
@@ -162,6 +185,7 @@ impl<B: Backend> Scheduler<B> {
         // An alarm may keep the worker for a moment, and its tasks must not keep files open.
         self.worker.lock().tasks = Tasks::default();
         self.remover.stop();
+        self.compressor.stop();
         self.sealer.stop();
     }
 }

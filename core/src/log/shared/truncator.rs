@@ -1,6 +1,7 @@
 //! Truncation: removes whole segments from the front, any number of records from the end, or all records.
 
 mod copy;
+mod replace;
 
 use std::sync::{Arc, TryLockError};
 
@@ -194,7 +195,7 @@ impl<B: Backend> Truncator<B> {
 
     pub(crate) fn truncate_after(&self, offset: Offset) -> Result<(), BoxedError> {
         self.status.check_writable()?;
-        let _removing = self.lock();
+        let removing = self.lock();
         let leader = self.commit.lead();
         let mut writer = self.writer.lock()?;
         let next = offset.next();
@@ -215,6 +216,7 @@ impl<B: Backend> Truncator<B> {
         // Open the new last segment while it is still sealed. This rebuilds a lost index, without which recovery would
         // take an incomplete batch at its end for a torn tail.
         let last = &list.entries()[untouched];
+        self.decompress_for_cut(&removing, last, kept)?;
         let ends_at = match last.next {
             Some(_) => Some(self.segments.open(last)?.next_offset()),
             None => None,

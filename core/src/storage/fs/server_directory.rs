@@ -23,8 +23,9 @@ use crate::{Error, error::BoxedError};
 
 /// Names that a copy of a log or server directory can contain besides segment files, each with an optional `.suffix`.
 #[cfg(not(target_os = "wasi"))]
-pub(crate) const COPIED: [&str; 11] = [
+pub(crate) const COPIED: [&str; 12] = [
     ".in-snapshot",
+    "proglog.format",
     "proglog.lock",
     "proglog.unfinished",
     "streams",

@@ -6,7 +6,10 @@ use super::{REMOVED_BY_APPEND_MAX, Retainer};
 use crate::{
     Offset, Result,
     error::BoxedError,
-    log::shared::segments::{SegmentEntry, SegmentList},
+    log::shared::{
+        arrivals::RetentionCache,
+        segments::{SegmentEntry, SegmentList},
+    },
     options::size_limit::SizeLimit,
     segment::SegmentFiles,
     storage::Backend,
@@ -103,24 +106,23 @@ impl<B: Backend> Retainer<B> {
         unused: (u64, u64),
     ) -> Result<u64, BoxedError> {
         let known = *entry.retention_cache();
-        let (store_bytes, index_bytes) = match (known.store_bytes, known.index_bytes) {
-            (Some(store), index) if index.is_some() || block_bytes.is_none() => (store, index),
-            _ => {
-                let ask = |segment: &SegmentFiles<B::File>| {
-                    let index = block_bytes.map(|_| segment.index_disk_bytes());
-                    Ok((segment.store_bytes(), index.transpose()?))
-                };
-                let found = self.inspect(entry, ask, |known, &(store, index)| {
-                    if entry.next.is_some() {
-                        (known.store_bytes, known.index_bytes) = (Some(store), index);
-                    }
-                })?;
-                found.unwrap_or_default()
-            }
+        let Some(block) = block_bytes else {
+            let ask = |segment: &SegmentFiles<B::File>| Ok(segment.store_bytes());
+            let keep = |known: &mut RetentionCache, &bytes: &u64| {
+                known.store_bytes = entry.next.and(Some(bytes));
+            };
+            return match known.store_bytes {
+                None => Ok(self.inspect(entry, ask, keep)?.unwrap_or(0)),
+                Some(bytes) => Ok(bytes),
+            };
         };
-        let files = [store_bytes + unused.0, index_bytes.unwrap_or(0) + unused.1];
-        Ok(block_bytes.map_or(store_bytes, |block| {
-            files.iter().map(|it| it.next_multiple_of(block)).sum()
-        }))
+        let keep = |known: &mut RetentionCache, &bytes: &(u64, u64)| {
+            known.disk_bytes = entry.next.and(Some(bytes));
+        };
+        let (store, index) = match known.disk_bytes {
+            None => (self.inspect(entry, SegmentFiles::disk_bytes, keep)?).unwrap_or_default(),
+            Some(bytes) => bytes,
+        };
+        Ok((store + unused.0).next_multiple_of(block) + (index + unused.1).next_multiple_of(block))
     }
 }

@@ -37,6 +37,9 @@ impl<B: Backend> Truncator<B> {
         }
         let (base, kept) = (entry.base, kept.max(entry.base));
         let segment = self.segments.open(entry)?;
+        if segment.compressed().is_some() {
+            return Ok(None);
+        }
         // The cut itself does not trust the index, and makes its own copy if this one does not fit.
         let position = segment.position(kept).unwrap_or(u64::MAX);
         let store_bytes = position.min(segment.store_bytes());

@@ -1,0 +1,108 @@
+//! A store or an index as the rest of the log sees it: plain, whether or not its segment is compressed.
+
+use std::{io, ops::Range, sync::Arc};
+
+use super::{BackendFile, PendingComparison, Tail, Views, compressed::Compressed};
+use crate::format::ENTRY_BYTES;
+
+/// The files of a compressed segment can only be read.
+#[derive(Debug)]
+pub(crate) enum Contents<F> {
+    Plain(F),
+    Store(Arc<Compressed<F>>),
+    Index(Arc<Compressed<F>>),
+}
+
+impl<F> From<F> for Contents<F> {
+    fn from(file: F) -> Self {
+        Self::Plain(file)
+    }
+}
+
+impl<F: BackendFile> Contents<F> {
+    pub(crate) fn compressed(&self) -> Option<&Compressed<F>> {
+        match self {
+            Self::Plain(_) => None,
+            Self::Store(segment) | Self::Index(segment) => Some(segment),
+        }
+    }
+
+    fn plain(&self) -> io::Result<&F> {
+        match self {
+            Self::Plain(file) => Ok(file),
+            _ => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
+
+    /// Returns the file that is read.
+    fn file(&self) -> &F {
+        match self {
+            Self::Plain(file) => file,
+            Self::Store(segment) | Self::Index(segment) => segment.file(),
+        }
+    }
+}
+
+impl<F: BackendFile> BackendFile for Contents<F> {
+    fn len(&self) -> io::Result<u64> {
+        match self {
+            Self::Plain(file) => file.len(),
+            Self::Store(segment) => Ok(segment.plain_bytes()),
+            Self::Index(segment) => Ok(segment.entries() * ENTRY_BYTES),
+        }
+    }
+
+    #[inline]
+    fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        match self {
+            Self::Plain(file) => file.read_at(buffer, position),
+            Self::Store(segment) => segment.read_store(buffer, position),
+            Self::Index(segment) => segment.read_index(buffer, position),
+        }
+    }
+
+    fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
+        self.plain()?.write_at(bytes, position)
+    }
+
+    fn set_len(&self, bytes: u64) -> io::Result<()> {
+        self.plain()?.set_len(bytes)
+    }
+
+    /// A compressed store was synced before it got its name.
+    fn sync(&self) -> io::Result<()> {
+        self.plain().map_or(Ok(()), F::sync)
+    }
+
+    fn sync_and_compare(&self, bytes: Range<u64>) -> io::Result<bool> {
+        self.plain()?.sync_and_compare(bytes)
+    }
+
+    fn begin_sync_and_compare(&self, bytes: Range<u64>) -> Option<PendingComparison> {
+        self.plain().ok()?.begin_sync_and_compare(bytes)
+    }
+
+    fn begin_sync(&self, bytes: Range<u64>) {
+        self.file().begin_sync(bytes);
+    }
+
+    fn reopen(&self) -> io::Result<Option<Self>> {
+        Ok(self.plain()?.reopen()?.map(Self::Plain))
+    }
+
+    fn is_removed(&self) -> io::Result<bool> {
+        self.file().is_removed()
+    }
+
+    fn is_shared(&self) -> io::Result<bool> {
+        self.file().is_shared()
+    }
+
+    fn map(&self, bytes: u64) -> io::Result<Option<Views>> {
+        self.plain().map_or(Ok(None), |it| it.map(bytes))
+    }
+
+    fn map_tail(&self, position: u64, bytes: usize) -> io::Result<Option<Tail>> {
+        self.plain()?.map_tail(position, bytes)
+    }
+}
