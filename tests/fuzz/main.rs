@@ -7,6 +7,7 @@
 #![cfg_attr(not(any(test, fuzzing)), allow(dead_code))]
 
 mod abi;
+mod compressed;
 mod frames;
 mod import;
 mod input;
@@ -51,6 +52,7 @@ macro_rules! targets {
 
 targets!(
     frames,
+    compressed,
     journal,
     metadata,
     opfs,

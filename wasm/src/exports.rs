@@ -233,6 +233,11 @@ extern "C" fn proglog_disk_bytes(handle: i32) -> i64 {
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn proglog_compress(handle: i32) -> i32 {
+    number(|session| session.compress(handle))
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn proglog_first_since(handle: i32, timestamp_ms: i64) -> i64 {
     number(|session| session.first_since(handle, timestamp_ms))
 }

@@ -788,9 +788,10 @@ fn options_of(flags: i32, numbers: [i64; 4]) -> Result<(Options, bool), Box<Fail
     let Flags {
         read_only,
         durability,
-    } = Flags::decode(flags & !Flags::LIMITS)
+    } = Flags::decode(flags & !Flags::LIMITS & !Flags::COMPRESS)
         .ok_or_else(|| invalid(format_args!("flags {flags:#x} have unknown bits")))?;
     let mut options = Options::new().durability(durability).clock(Clock::NONE);
+    options = options.compress_on_request(flags & Flags::COMPRESS != 0);
     Flags::apply_limits(flags, &mut options);
     if let Some(bytes) = set("segment_bytes_max", segment_bytes_max)? {
         options = options.segment_bytes_max(bytes);

@@ -201,7 +201,9 @@ impl Guest {
         Ok((
             ptr,
             len,
-            flags.encode() | Flags::limits(options),
+            flags.encode()
+                | Flags::limits(options)
+                | (Flags::COMPRESS * i32::from(options.compress)),
             limit(options.segment_bytes_max),
             limit(options.index_bytes_max),
             limit(options.record_bytes_max),
@@ -229,7 +231,9 @@ impl Guest {
 
     /// Closes the log, but keeps it open for reading.
     pub(crate) fn stop_writing(&mut self) -> Result<()> {
-        self.done(|exports| &exports.stop_writing, self.handle)?;
+        let scans = self.options.compress.into();
+        let result = self.long_call(scans, |exports| &exports.stop_writing, self.handle)?;
+        self.nothing(result)?;
         self.has_stopped = true;
         Ok(())
     }

@@ -130,6 +130,7 @@ impl Runner {
         let guest = runner.start_main(&directory, runner.time_for_age())?;
         *lock(&runner.guest) = Some(guest);
         runner.start_retention();
+        runner.compress_soon();
         Ok(runner)
     }
 

@@ -2,6 +2,7 @@
 
 mod bit_flips;
 mod book;
+mod compression;
 mod copies;
 mod either_import;
 mod exports;

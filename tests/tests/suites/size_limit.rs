@@ -115,6 +115,16 @@ macro_rules! tests_of {
             }
 
             #[test]
+            fn a_writer_that_outruns_the_compression_keeps_the_limit() {
+                let (directory, limit) = (tempdir().unwrap(), 8 * MIB);
+                let log = Log::open(&directory, limited(limit, Written).compress(true)).unwrap();
+                let value = Vec::from_iter((0..10_000).map(|_| fastrand::u8(..64)));
+                let write = || (0..6000).for_each(|_| _ = log.append(&value).unwrap());
+                let peak = peak_during(directory.path(), write);
+                assert!(peak <= limit + limit / 8 + 10_100, "{peak}");
+            }
+
+            #[test]
             fn segments_of_a_chosen_size_do_not_outrun_the_limit() {
                 let directory = tempdir().unwrap();
                 let options = limited(MIB, Written).segment_bytes_max(100_000);

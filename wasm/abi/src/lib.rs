@@ -303,8 +303,9 @@ impl Span {
     }
 }
 
-/// The flags of `open`. Bit 0 is read-only. Bits 1 and 2 are the durability: 0 is synced, 1 written, 2 buffered. Bits 8
-/// to 30 are [limits](Flags::limits), which `encode` and `decode` do not handle. All other bits must be 0.
+/// The flags of `open`. Bit 0 is read-only. Bits 1 and 2 are the durability: 0 is synced, 1 written, 2 buffered. Bit 3
+/// is [`Flags::COMPRESS`], and bits 8 to 30 are [limits](Flags::limits), which `encode` and `decode` do not handle. All
+/// other bits must be 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flags {
     /// Whether to open the log for reading only. This is possible even while a writer has it open.
@@ -314,6 +315,8 @@ pub struct Flags {
 }
 
 impl Flags {
+    /// The bit that makes `close` compress sealed segments, as a log with [`Options::compress`](Options::compress()) does.
+    pub const COMPRESS: i32 = 1 << 3;
     /// The bits that [`Flags::limits`] uses.
     pub const LIMITS: i32 = 0x7fff_ff00;
 

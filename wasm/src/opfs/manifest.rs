@@ -3,7 +3,7 @@
 
 use std::{collections::BinaryHeap, io};
 
-use proglog::format::FORMAT_FILE;
+use proglog::{embed::COMPRESSED_FORMAT, format::FORMAT_FILE};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The number of manifest copies, each in its own file. The last flushed copy survives a power cut, and is not
@@ -238,7 +238,8 @@ pub fn find(copies: &[Vec<u8>; COPIES], has_files: bool) -> io::Result<Found> {
     if let Some(latest) = latest {
         // The core checks this too, but opening the directory already writes and removes files.
         if let Found::Manifest { manifest, .. } = &latest
-            && manifest.files.iter().any(|(name, _)| name == FORMAT_FILE)
+            && (manifest.files.iter())
+                .any(|(name, it)| name == FORMAT_FILE && it.bytes != COMPRESSED_FORMAT.len() as u64)
         {
             return Err(newer_format());
         }

@@ -75,6 +75,15 @@ impl<S: Storage> Session<S> {
         Ok(bytes.try_into().unwrap_or(i64::MAX))
     }
 
+    /// Compresses about 64 KiB of a sealed segment. Returns 0 if there is nothing to do now, and otherwise 1.
+    ///
+    /// # Errors
+    ///
+    /// The handle is invalid, or the log returns an error.
+    pub fn compress(&self, handle: i32) -> Result<i32, Box<Failure>> {
+        Ok(log(&self.logs, handle)?.compress_briefly()?.into())
+    }
+
     /// Returns [`proglog::Log::clock_ahead`] in milliseconds, or 0 if the clock is trusted.
     ///
     /// # Errors

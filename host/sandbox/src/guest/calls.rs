@@ -213,6 +213,7 @@ exports! {
     retained_from: (i32, i64, i64, i64) => i64,
     limit_disk: (i32, i64, i64, i64, i32) => i64,
     disk_bytes: i32 => i64,
+    compress: i32 => i32,
     first_since: (i32, i64) => i64,
     sync: i32 => i32,
     defer_syncs: i32 => i32,

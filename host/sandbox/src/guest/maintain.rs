@@ -121,6 +121,12 @@ impl Guest {
         Ok(self.checked(result)?.cast_unsigned())
     }
 
+    /// Compresses about one block. Returns `false` if there is nothing to do now.
+    pub(crate) fn compress_briefly(&mut self) -> Result<bool> {
+        let result = self.long_call(1, |exports| &exports.compress, self.handle)?;
+        Ok(self.checked(result.into())? > 0)
+    }
+
     fn params_of(&self, retention: &Retention, now_ms: Option<u64>) -> (i32, i64, i64, i64) {
         let (bytes_max, age_max_ms) = limits_of(retention);
         (self.handle, bytes_max, age_max_ms, time_arg(now_ms))
@@ -146,7 +152,9 @@ impl Guest {
     pub(crate) fn truncate_after(&mut self, offset: Offset) -> Result<()> {
         // Clamp to `i64::MAX`. Call `next_offset` first, which fails if the log has records above that offset.
         let at = i64::try_from(offset.0).or_else(|_| self.next_offset().map(|_| i64::MAX))?;
-        self.done(|exports| &exports.truncate_after, (self.handle, at))
+        // The segment that is cut may have to be decompressed.
+        let result = self.long_call(1, |exports| &exports.truncate_after, (self.handle, at))?;
+        self.nothing(result)
     }
 
     pub(crate) fn reset(&mut self) -> Result<()> {

@@ -6,7 +6,8 @@ use std::{
         Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Duration,
+    thread,
+    time::{Duration, Instant},
 };
 
 use proglog::{Durability, Options, embed::retention_interval};
@@ -17,6 +18,11 @@ use crate::guest::Guest;
 
 /// A log that was not used for this long closes the files that it can open again.
 const IDLE: Duration = Duration::from_secs(2);
+/// How soon after an append a log looks for segments to compress.
+const COMPRESSED_AFTER: Duration = Duration::from_millis(100);
+/// If a step of a compression has held up other calls, they get this many times as long before the next one. Once
+/// they have filled another segment, they get only as long.
+const COMPRESSION_PAUSES: u32 = 9;
 
 pub(super) struct Timers {
     /// Carries out the awaited appends.
@@ -24,6 +30,7 @@ pub(super) struct Timers {
     sync: Option<Timer>,
     /// Removes the records that expire while nothing is appended.
     retention: Option<Timer>,
+    compression: Option<Timer>,
     idle: Option<Timer>,
     /// Whether the log was used since `idle` last ran.
     is_used: AtomicBool,
@@ -41,11 +48,13 @@ impl Timers {
             (interval.filter(|_| mode == Mode::Write)).map(|it| timer(name, it, task))
         };
         let age_interval = options.retention.age_max.map(retention_interval);
+        let compressed_after = options.compress.then_some(COMPRESSED_AFTER);
         Self {
             appender: timer("proglog-append", Duration::ZERO, Runner::finish_awaited),
             // Errors are ignored here: one that matters poisons the log.
             sync: of_writer("proglog-sync", options.sync_interval, |it| _ = it.sync()),
             retention: of_writer("proglog-retain", age_interval, Runner::remove_expired),
+            compression: of_writer("proglog-compress", compressed_after, Runner::compress),
             idle: of_writer("proglog-idle", Some(IDLE), Runner::rest_if_idle),
             is_used: AtomicBool::default(),
         }
@@ -65,7 +74,12 @@ impl Runner {
     /// Waits for the running tasks, and prevents further ones.
     pub(crate) fn stop_timers(&self) {
         let timers = &self.timers;
-        let others = [&timers.sync, &timers.retention, &timers.idle];
+        let others = [
+            &timers.sync,
+            &timers.retention,
+            &timers.compression,
+            &timers.idle,
+        ];
         others.into_iter().flatten().for_each(Timer::stop);
         timers.appender.stop();
     }
@@ -89,6 +103,7 @@ impl Runner {
         {
             let _ = self.sync();
         }
+        self.compress_soon();
         // It is armed already, unless no thread could be started.
         if let Some(timer) = &self.timers.retention {
             timer.arm();
@@ -107,6 +122,38 @@ impl Runner {
         if let (Some(timer), Ok(())) = (&self.timers.retention, self.check_open()) {
             let _ = self.retain_in_steps(false);
             timer.arm();
+        }
+    }
+
+    /// Has the sealed segments compressed, if the options ask for that.
+    #[inline]
+    pub(super) fn compress_soon(&self) {
+        if let Some(timer) = &self.timers.compression {
+            timer.arm();
+        }
+    }
+
+    /// Ignores errors: one that matters poisons the log, and the next segment tries again.
+    fn compress(&self) {
+        let is_stopping = || self.timers.compression.iter().any(Timer::is_stopping);
+        let (directory, mut pauses) = (self.directory(), COMPRESSION_PAUSES);
+        while !is_stopping() && self.check_open().is_ok() {
+            let (waits, mut took) = (self.turns.waits(), Duration::ZERO);
+            let stepped = self.change(|guest| {
+                let began = Instant::now();
+                guest.compress_briefly().inspect(|_| took = began.elapsed())
+            });
+            if !matches!(stepped, Ok(true)) {
+                return;
+            } else if self.turns.waits() != waits {
+                let names = directory.names_made();
+                thread::sleep((took * pauses).min(COMPRESSED_AFTER));
+                pauses = if directory.names_made() == names {
+                    pauses
+                } else {
+                    1
+                };
+            }
         }
     }
 

@@ -195,6 +195,8 @@ impl Runner {
             });
             let result = result.inspect_err(|_| self.announce())?;
             if let Some(result) = result {
+                // A compaction or a redaction has interrupted the compression.
+                self.compress_soon();
                 return Ok(result);
             }
             if slice.elapsed() >= SLICE && self.turns.give_way() {

@@ -85,6 +85,11 @@ impl Timer {
         has_started
     }
 
+    /// Returns whether a running task should end, because [`Timer::stop`] waits for it.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.worker.lock().is_stopped
+    }
+
     /// Waits for a running task, and prevents further ones.
     pub(super) fn stop(&self) {
         if self.process.is_current() {

@@ -41,6 +41,11 @@ impl Turns {
         })
     }
 
+    /// Returns how many calls have had to wait for the guest's lock.
+    pub(super) fn waits(&self) -> u64 {
+        self.arrived.load(SeqCst)
+    }
+
     /// Sleeps until as many calls have acquired the guest's lock as are waiting now. Returns whether any were waiting.
     pub(super) fn give_way(&self) -> bool {
         let (arrived, mut has_waited) = (self.arrived.load(SeqCst), false);

@@ -20,8 +20,9 @@ use std::{
 use cap_std::fs::{DirEntry, OpenOptions};
 use proglog::{
     Offset,
+    embed::Compressed,
     embed::system::uninterrupted,
-    format::{STORE_SUFFIX, base_in_name},
+    format::{FORMAT_FILE, STORE_SUFFIX, base_in_name},
     storage::{Access, Backend, BackendFile, FsBackend},
 };
 use proglog_engine::{Mode, lock};
@@ -193,13 +194,19 @@ impl GuestDir {
         Ok(bases)
     }
 
-    /// Returns the total size of all files in bytes, counting each file as at least [`FILE_BYTES_MIN`].
+    /// Returns the total size of all files in bytes, counting each file as at least [`FILE_BYTES_MIN`]. Adds the plain
+    /// size of compressed stores, which decides how long they take.
     pub(crate) fn bytes(&self) -> u64 {
         let entries = self.shared.read_entries().unwrap_or_default();
         let found = entries
             .iter()
             .flat_map(|it| uninterrupted(|| it.metadata()));
-        found.map(|it| it.len().max(FILE_BYTES_MIN)).sum()
+        let is_marked = entries.iter().any(|it| it.file_name() == FORMAT_FILE);
+        let bases = is_marked.then(|| self.bases().ok()).flatten();
+        let compressed = (bases.into_iter().flatten())
+            .filter_map(|base| Compressed::open(&*self.shared.host, base).ok()?);
+        let sizes = found.map(|it| it.len().max(FILE_BYTES_MIN));
+        sizes.chain(compressed.map(|it| it.plain_bytes())).sum()
     }
 }
 

@@ -34,6 +34,7 @@
   (func (export "append_frames") (param i32 i32 i32) (result i32) (i32.const 0))
   (func (export "first_since") (param i32 i64) (result i64) (i64.const 0))
   (func (export "set_retention") (param i64 i64) (result i64) (i64.const 1024))
+  (func (export "compress") (param i32) (result i32) (i32.const 0))
   (func (export "close_idle_files") (param i32) (result i32) (i32.const 0))
   (func (export "retain") (param i32 i32) (result i32) (i32.const 0))
   (func (export "clock_ahead") (param i32) (result i64) (i64.const 0))
