@@ -5,7 +5,7 @@ import { ProglogError, isOutOfMemory, toProglogError } from "./error.js";
 import { newBlob } from "./support.js";
 
 /** The names of the options of `Log.open` in both browsers and Node.js. */
-export const LOG_OPTIONS = ["durability", "segmentBytesMax", "indexBytesMax", "recordBytesMax", "initialOffset", "wasmUrl"];
+export const LOG_OPTIONS = ["durability", "segmentBytesMax", "indexBytesMax", "recordBytesMax", "initialOffset", "compress", "wasmUrl"];
 const DURABILITIES = ["synced", "written", "buffered"];
 const ARCHIVES = ["[object ArrayBuffer]", "[object Blob]", "[object File]"];
 const OFFSET_MAX = 2n ** 63n - 1n;
@@ -25,10 +25,11 @@ export function checkOffset(offset) {
 }
 
 /**
- * @param {{ segmentBytesMax?: number, indexBytesMax?: number, recordBytesMax?: number, initialOffset?: bigint | number }} limits
+ * @param {{ segmentBytesMax?: number, indexBytesMax?: number, recordBytesMax?: number, initialOffset?: bigint | number, compress?: boolean }} limits
  */
-export function checkLimits({ segmentBytesMax, indexBytesMax, recordBytesMax, initialOffset = 0n }) {
+export function checkLimits({ segmentBytesMax, indexBytesMax, recordBytesMax, initialOffset = 0n, compress = false }) {
   checkOffset(initialOffset);
+  if (typeof compress !== "boolean") throw invalid(`compress is ${show(compress)}; give true or false`);
   for (const [option, bytes] of Object.entries({ segmentBytesMax, indexBytesMax, recordBytesMax })) {
     if (bytes !== undefined && !(Number.isSafeInteger(bytes) && bytes > 0)) {
       throw invalid(`${option} is ${show(bytes)}; give a whole number of bytes, 1 or more`);

@@ -105,10 +105,12 @@ export function trapped(cause) {
   return error;
 }
 
-/** The file that marks a log of a newer format; see core/FORMAT.md. */
+/** The file that marks a log with compressed segments, or a newer format; see core/FORMAT.md. */
 export const FORMAT_FILE = "proglog.format";
+/** Its size for compressed segments. Every newer format has another. */
+export const COMPRESSED_FORMAT_BYTES = 20;
 
-/** Returns the error for a log that has the {@link FORMAT_FILE}. It has the same kind as the core's. @param {string} log */
+/** Returns the error for a log that has an unknown {@link FORMAT_FILE}. It has the same kind as the core's. @param {string} log */
 export function newerFormat(log) {
   return new ProglogError("Io", `${log} has a newer format, as its file ${FORMAT_FILE} shows; upgrade proglog`);
 }

@@ -139,6 +139,11 @@ export class ExportedLog {
     this.#number("limit_disk", toInteger(bytesMax), toInteger(ageMaxMs), toInteger(nowMs), REGULARLY);
   }
 
+  /** Compresses about one block. Returns false if there is nothing to do now. */
+  compress() {
+    return this.#number("compress") > 0;
+  }
+
   diskBytes() {
     return Number(this.#number("disk_bytes"));
   }

@@ -32,6 +32,7 @@ import { MEMORY_ADVICE, ProglogError } from "./error.js";
  * @property {(handle: number, memoryBytesMax: bigint, tombstonesKeptMs: bigint, nowMs: bigint) => bigint} compact
  * @property {(handle: number, bytesMax: bigint, ageMaxMs: bigint, nowMs: bigint, how: number) => bigint} limit_disk
  * @property {(handle: number) => bigint} disk_bytes
+ * @property {(handle: number) => number} compress
  * @property {(handle: number) => number} sync
  * @property {(handle: number) => number} close
  * @property {(handle: number) => bigint} lowest_offset
@@ -46,6 +47,8 @@ import { MEMORY_ADVICE, ProglogError } from "./error.js";
  */
 
 const ABI_VERSION = 3;
+/** A flag of `open`. */
+const COMPRESS = 8;
 
 /** The error kinds for the status codes -1, -2 and so on. */
 const KINDS = /** @type {const} */ ([
@@ -80,7 +83,7 @@ export function openHandle(exports, name, options) {
     throw new Error(`the wasm module has ABI version ${version}, and this code needs ${ABI_VERSION}; use both from the same version of proglog`);
   }
   const { durability = "synced", segmentBytesMax = 0, indexBytesMax = 0, recordBytesMax = 0, initialOffset = 0n } = options;
-  const flags = (checkDurability(durability) - 1) << 1;
+  const flags = ((checkDurability(durability) - 1) << 1) | (options.compress ? COMPRESS : 0);
   const limits = /** @type {const} */ ([BigInt(segmentBytesMax), BigInt(indexBytesMax), BigInt(recordBytesMax)]);
   const handle = withBytes(exports, toBytes(name), (pointer, length) =>
     exports.open(pointer, length, flags, ...limits, BigInt(initialOffset)),

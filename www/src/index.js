@@ -35,6 +35,7 @@ const NAME_BYTES_MAX = 200;
  * @property {number} [indexBytesMax]
  * @property {number} [recordBytesMax]
  * @property {bigint | number} [initialOffset] the first offset of a new log
+ * @property {boolean} [compress] compresses sealed segments in the background. proglog 0.7.0 and older cannot read them
  * @property {boolean} [persist] asks the browser not to delete this site's data when the disk gets full; the browser
  *   may ask the user
  * @property {string | URL} [wasmUrl] the URL of `proglog/proglog.wasm`, if it is not beside the package's JavaScript

@@ -35,6 +35,7 @@ export { json } from "./json.js";
  * @property {number} [indexBytesMax]
  * @property {number} [recordBytesMax]
  * @property {bigint | number} [initialOffset] the first offset of a new log
+ * @property {boolean} [compress] compresses sealed segments in the background. proglog 0.7.0 and older cannot read them
  * @property {boolean} [lock] whether to lock the directory against other writers; true by default. Use false only if
  *   nothing else writes to it
  * @property {string | URL} [wasmUrl] the path or the file: URL of `proglog/proglog_wasi.wasm`, if it is not in the

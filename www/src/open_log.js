@@ -1,6 +1,7 @@
 // Performs calls on an open log and its files. Browsers and Node.js share this code; each has its own files and module.
 
 import { Appended } from "./appended.js";
+import { Compressor } from "./compressor.js";
 import { ProglogError, sendError } from "./error.js";
 import { reported } from "./report.js";
 import { wholeBatches } from "./shipment.js";
@@ -16,7 +17,7 @@ import * as tar from "./tar.js";
  *
  * @typedef {object} OpenCall
  * @property {string} name
- * @property {{ durability?: string, segmentBytesMax?: number, indexBytesMax?: number }} options
+ * @property {{ durability?: string, compress?: boolean }} options
  * @property {Blob | undefined} [tar]
  * @property {import("./sequences.js").Sequences} [sequences] what a leader remembers from one opening to the next
  */
@@ -41,7 +42,7 @@ const UNCHECKED = 4;
 const OFFSET_MAX = 2n ** 64n - 1n;
 /** How many bytes of a file are exported or imported at a time. */
 const EXPORTED_BYTES = 4 << 20;
-/** The files of an export: segments, and the marks for which an import must refuse them; see core/FORMAT.md. */
+/** The files of an export: segments, and the marks of their format or of an unfinished copy; see core/FORMAT.md. */
 const EXPORTED = /^((0|[1-9]\d*)\.(store|index)|proglog\.(format|unfinished))$/;
 /** Limit for a batch that is sent to a server, because it has to fit into memory. */
 const SHIPPED_BYTES_MAX = 1 << 30;
@@ -54,6 +55,7 @@ export class OpenLog {
   #sources;
   #synced;
   #sequences;
+  #compressor;
   /** Changes whenever records may have been removed. Random, so that it also differs between leaders. */
   #revision = Math.random();
 
@@ -102,6 +104,8 @@ export class OpenLog {
     this.#log = log;
     this.#sources = sources;
     this.#synced = durability === "synced";
+    this.#compressor = options.compress ? new Compressor(() => this.#log.compress()) : undefined;
+    this.#compressor?.soon();
   }
 
   get offsets() {
@@ -151,6 +155,7 @@ export class OpenLog {
         });
       }
     }
+    this.#compressor?.soon();
     return results;
   }
 
@@ -284,7 +289,7 @@ export class OpenLog {
     const parts = [];
     for (const name of directory.names().filter((it) => EXPORTED.test(it))) {
       // Leave out the active store's preallocated zeros, as closing the log does.
-      const bytes = last && name === active ? last.storeBytes : directory.fileBytes(name);
+      const bytes = Math.min(directory.fileBytes(name), last && name === active ? last.storeBytes : Infinity);
       parts.push(tar.header(name, bytes));
       for (let at = 0; at < bytes; at += EXPORTED_BYTES) {
         parts.push(newBlob([this.readFile(name, at, Math.min(EXPORTED_BYTES, bytes - at))]));
@@ -305,6 +310,7 @@ export class OpenLog {
   }
 
   async close() {
+    this.#compressor?.stop();
     try {
       this.#log.close();
     } finally {

@@ -1,6 +1,6 @@
 // Writes and reads tar archives of a directory, in the format that every tar can read: ustar of POSIX.1-1988.
 
-import { FORMAT_FILE, ProglogError, newerFormat } from "./error.js";
+import { COMPRESSED_FORMAT_BYTES, FORMAT_FILE, ProglogError, newerFormat } from "./error.js";
 
 const BLOCK_BYTES = 512;
 const NAME_BYTES = 100;
@@ -104,7 +104,7 @@ export async function* entries(archive) {
     const name = path.slice(path.lastIndexOf("/") + 1);
     const isSparse = type === "S" || told.isSparse || path.includes("GNUSparseFile.");
     told = {};
-    if (name === FORMAT_FILE && type !== "5") throw newerFormat("the log in the archive");
+    if (name === FORMAT_FILE && type !== "5" && bytes !== COMPRESSED_FORMAT_BYTES) throw newerFormat("the log in the archive");
     if ((isSparse || /^[1-46]$/.test(type)) && /^\d+\.(store|index)$/.test(name)) {
       throw new ProglogError("Corrupt", `"${name}" in the archive is a link, or a sparse file with its holes left out; make an archive of plain files, without \`tar --sparse\``);
     }

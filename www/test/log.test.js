@@ -5,12 +5,14 @@ import assert from "node:assert/strict";
 import { mkdirSync, readFileSync, readdirSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { after, test } from "node:test";
+import { setTimeout as pause } from "node:timers/promises";
 
 import { decodeFrame } from "../frame.js";
 import { Log, json } from "../src/node.js";
 import { openHandle, unpack, withBytes } from "../src/exports.js";
 import { GUEST_PATH, Wasi } from "../src/node/wasi.js";
 import { Scratch } from "./program.js";
+import { runTwins } from "./twins.js";
 
 const scratch = new Scratch();
 after(() => scratch.remove());
@@ -119,7 +121,7 @@ const TEN_KB = { value: "x".repeat(9950), timestampMs: 0 };
 
 test("regular retention keeps a directory between three quarters and nine eighths of its limit", async () => {
   const bytesMax = 1 << 20;
-  for (const [bytes, records] of [[40, 100], [40, 1400], [9950, 1]]) {
+  for (const [bytes = 0, records = 0] of [[40, 100], [40, 1400], [9950, 1]]) {
     const path = join(scratch.path, `regular-${bytes}-${records}`);
     const used = () => readdirSync(path).reduce((sum, name) => sum + statSync(join(path, name)).size, 0);
     const log = await Log.open(path);
@@ -134,6 +136,26 @@ test("regular retention keeps a directory between three quarters and nine eighth
     assert.ok(log.lowestOffset > 0n);
     await log.close();
   }
+});
+
+test("a compressed log gives the results of its plain twin", async () => {
+  const first = Number(process.env["PROGLOG_SEED"] ?? 0);
+  for (const seed of [first, first + 1]) {
+    const { difference, bytes: [plain = 0, small = 0] } = await runTwins(/** @type {any} */ ({ Log }), join(scratch.path, `twin-${seed}`), seed);
+    assert.equal(difference, "", `seed ${seed}`);
+    assert.ok(small < plain, `${small} of ${plain} bytes`);
+  }
+});
+
+test("segments are compressed in the background", { timeout: 60_000 }, async () => {
+  await assert.rejects(Log.open(join(scratch.path, "compressed"), /** @type {any} */ ({ compress: "no" })), { kind: "InvalidArgument" });
+  const log = await Log.open(join(scratch.path, "compressed"), { compress: true, segmentBytesMax: 200_000, durability: "written" });
+  for (let n = 0; n < 410; n++) await log.append(TEN_KB.value);
+  while ((await log.diskBytes()) > 400_000) await pause(20);
+  assert.equal((await log.read(7n))?.value.length, TEN_KB.value.length);
+  await log.close();
+  await Log.delete(join(scratch.path, "compressed"));
+  assert.ok(!readdirSync(scratch.path).includes("compressed"));
 });
 
 test("an oversized segment stays until newer records fill three quarters of the limit", async () => {

@@ -102,6 +102,33 @@ test("a directory is the native one's, byte for byte, and goes both ways", async
   assert.deepEqual(again, ["from the server", "61", 62]);
 });
 
+test("a compressed log gives the results of its plain twin, and goes both ways", async () => {
+  const { difference, plain, small } = await page.evaluate(async (seed) => {
+    const path = "/test/twins.js";
+    const { difference } = await (await import(path)).runTwins(proglog, "twin", seed);
+    const files = async (/** @type {string} */ name) => {
+      const log = await proglog.Log.open(name);
+      return log.export().then(shared.filesOf).finally(() => log.close());
+    };
+    return { difference, plain: await files("twin-plain"), small: await files("twin-small") };
+  }, Number(process.env["PROGLOG_SEED"] ?? 0));
+  assert.equal(difference, "");
+  assert.ok("proglog.format" in small);
+  const directory = writeDirectory("compressed", small);
+  run(["compress", directory, "--undo"]);
+  assert.deepEqual(readDirectory(directory), plain);
+
+  run(["compress", directory]);
+  const records = await page.evaluate(async (files) => {
+    const entries = Object.entries(files).map(([name, digits]) => [name, shared.unhex(digits)]);
+    const log = await proglog.Log.import("compressed", shared.archive(entries));
+    const { segments } = await log.verify();
+    await log.close();
+    return segments.reduce((sum, it) => sum + Number(it.records), 0);
+  }, readDirectory(directory));
+  assert.equal(records, JSON.parse(run(["verify", directory, "--json"])).records);
+});
+
 test("no file of the browser has the bytes of a removed record", async () => {
   const found = await page.evaluate(async () => {
     /** @type {Record<string, (log: import("../src/index.js").Log) => Promise<unknown>>} */

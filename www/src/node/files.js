@@ -22,7 +22,7 @@ import {
 import { basename, dirname, join } from "node:path";
 
 import { checkName, invalid } from "../check.js";
-import { FORMAT_FILE, ProglogError, isOutOfMemory, newerFormat, toProglogError } from "../error.js";
+import { COMPRESSED_FORMAT_BYTES, FORMAT_FILE, ProglogError, isOutOfMemory, newerFormat, toProglogError } from "../error.js";
 import { LOCK_FILE, lock } from "./lock.js";
 import { createFile, giveNewDirectory } from "./owner.js";
 import { IS_WINDOWS, checkUnheld, isFileName, removeAll, syncDirectory, unlink, whileHeld } from "./system.js";
@@ -33,7 +33,7 @@ const NOT_COPIED = /^(\d+\.proglog\.deleted|sources-\d|proglog\.(lock|outbox))$/
 /** Read limit for the files that sources.js writes. Valid files are always smaller. */
 const SOURCES_BYTES_MAX = 1 << 20;
 /** The names of a log's files, and of files that an interrupted operation can leave; see core/FORMAT.md. */
-const OWN = /^((0|[1-9]\d*)\.((store|index)(\.cut|\.rewritten|\.next)?|prepared|proglog\.deleted)|sources-\d|proglog\.(lock|outbox))$/;
+const OWN = /^((0|[1-9]\d*)\.((store|index)(\.cut|\.rewritten|\.next)?|prepared|proglog\.deleted)|sources-\d|proglog\.(lock|outbox|format|format\.cut))$/;
 /** A marker file that exists while a directory is still being copied. */
 const UNFINISHED = "proglog.unfinished";
 
@@ -206,7 +206,7 @@ export function checkDirectory(directory) {
 /** Throws if the log has a newer format. Call it before locking, which may create a file. @param {string} directory */
 function checkFormat(directory) {
   const found = existsSync(`${directory}/.`) && lstatSync(join(directory, FORMAT_FILE), { throwIfNoEntry: false });
-  if (found && !found.isDirectory()) throw newerFormat(directory);
+  if (found && !found.isDirectory() && !(found.isFile() && found.size === COMPRESSED_FORMAT_BYTES)) throw newerFormat(directory);
 }
 
 /**
@@ -302,6 +302,8 @@ function isOwnLock(name) {
 function removeFiles(directory) {
   // Keep all directories, whatever their names, because a log has none.
   const own = list(directory).filter((entry) => OWN.test(entry.name) && !entry.isDirectory() && !isOwnLock(entry.name));
+  // Older programs must refuse the log as long as any compressed segment is left.
+  own.sort((a, b) => Number(a.name === FORMAT_FILE) - Number(b.name === FORMAT_FILE));
   const paths = own.map(({ name }) => join(directory, name));
   paths.forEach(checkUnheld);
   paths.forEach(unlink);
