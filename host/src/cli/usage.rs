@@ -47,7 +47,7 @@ Usage: proglog <COMMAND>
 Write and read       append, read, tail
 Look inside          info, dump, verify
 Copy                 export, import, snapshot, restore, mirror
-Remove records       truncate, compact, redact
+Remove and shrink    truncate, compact, redact, compress
 Mend                 repair, upgrade, checkpoint
 Run a server         serve, token
 Manage its streams   list, create, configure, delete, undelete

@@ -4,6 +4,7 @@ mod append;
 mod checkpoint;
 mod compact;
 mod completions;
+mod compress;
 mod configure;
 mod create;
 mod delete;
@@ -45,6 +46,7 @@ pub(super) enum Verb {
     Mirror(mirror::Mirror),
     Truncate(truncate::Truncate),
     Compact(compact::Compact),
+    Compress(compress::Compress),
     Redact(redact::Redact),
     Snapshot(snapshot::Snapshot),
     Restore(restore::Restore),
@@ -77,6 +79,7 @@ impl Verb {
             Self::Mirror(mirror) => (mirror.json, mirror.run()),
             Self::Truncate(truncate) => (truncate.json, truncate.run()),
             Self::Compact(compact) => (compact.json, compact.run()),
+            Self::Compress(compress) => (compress.json, compress.run()),
             Self::Redact(redact) => (redact.json, redact.run()),
             Self::Snapshot(snapshot) => (snapshot.json, snapshot.run()),
             Self::Restore(restore) => (restore.json, restore.run()),

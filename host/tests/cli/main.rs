@@ -17,6 +17,7 @@ mod archive;
 mod beside_server;
 mod client;
 mod compact;
+mod compress;
 mod copies;
 mod crowd;
 mod deployment;

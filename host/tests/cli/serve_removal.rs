@@ -426,10 +426,8 @@ fn a_stream_stops_when_its_directory_is_replaced_by_a_copy() {
         site.get("s").0.body().contains("restart the server")
     });
     assert_eq!(["s", "other"].map(|it| site.append(it, "3")), [500, 204]);
-    assert!(
-        site.end(Signal::TERM)
-            .contains("replaced while the server ran")
-    );
+    let logged = site.end(Signal::TERM);
+    assert!(logged.contains("replaced while the server ran"), "{logged}");
     site.start();
     assert_eq!((site.append("s", "4"), &*site.read("s")), (204, "[1,4]"));
 }

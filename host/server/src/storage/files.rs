@@ -91,7 +91,9 @@ pub(crate) static FILES: &[KnownFile] = &[
     file(JOURNAL_SIGN, OF_SERVER | LOCAL),
     file(manifest::FILE, OF_SERVER | LOCAL),
     file(manifest::SIGN, LOCAL),
-    // The core copies the outbox together with the segments.
+    // The core copies these together with the segments.
+    file(FORMAT_FILE, LOCAL),
+    file("proglog.format.cut", LOCAL),
     file(OUTBOX_FILE, LOCAL),
     file("proglog.outbox.cut", LOCAL),
 ];
@@ -153,7 +155,6 @@ pub(crate) fn is_of_log(name: &str) -> bool {
     let kept_copy = kept_copy.filter(|(_, end)| *end == "journal" || end.parse::<u64>().is_ok());
     let original = kept_copy.map_or(name, |it| it.0);
     let others = [
-        FORMAT_FILE,
         TAIL_FILE,
         WITHDRAWN_CONFIG_FILE,
         CopyOwner::MARK,

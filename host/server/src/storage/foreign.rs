@@ -10,7 +10,7 @@ use std::{
 };
 
 use proglog::{
-    embed::may_be_index,
+    embed::{may_be_index, may_be_store},
     format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name},
 };
 use proglog_engine::home::STREAMS;
@@ -77,10 +77,9 @@ pub(crate) fn require_no_store(disk: &dyn Disk, directory: &Path) -> Result<()> 
         };
         *name == "0.index" && is_in_the_way()
             || base_in_name(name, STORE_SUFFIX).is_some_and(|base| {
-                // The first four bytes of a frame's length are zeros.
                 let start = || disk.read_start(&directory.join(name), size_of::<u32>());
                 !names.contains(&format!("{base}{INDEX_SUFFIX}"))
-                    && start().is_ok_and(|it| it.iter().any(|&byte| byte != 0))
+                    && start().is_ok_and(|it| !may_be_store(&it))
             })
     };
     match Vec::from_iter(names.iter().filter(is_foreign).map(String::as_str)) {

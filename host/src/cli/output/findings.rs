@@ -48,6 +48,9 @@ fn index_note(state: IndexState) -> Option<&'static str> {
         IndexState::Missing => Some("is missing; the next append will rebuild it"),
         // Do not promise a rebuild: a sealed segment's index is kept if it shows that records are missing.
         IndexState::Disagrees => Some("does not match its store; records are read from the store"),
+        IndexState::Needed => Some(
+            "has the only intact table of its compressed store; keep it, and run `proglog repair`",
+        ),
         _ => Some("is in a state unknown to this version"),
     }
 }

@@ -10,7 +10,9 @@ use std::{
 use clap::Args;
 use proglog::{
     Offset,
+    embed::Compressed,
     report::{Report, SegmentSummary},
+    storage::FsBackend,
 };
 use proglog_engine::Engine;
 use serde::Serialize;
@@ -20,7 +22,7 @@ use crate::cli::{
     offsets::Stretch,
     output::{findings::print_findings, write_json},
     target::{EngineArgs, Target},
-    text::{bytes, offsets, visible, without_secrets},
+    text::{bytes, count, offsets, visible, without_secrets},
 };
 
 /// Summarize a log: offsets, segments, sizes, and whether it needs recovery
@@ -40,7 +42,8 @@ pub(crate) struct Info {
     dir: PathBuf,
     /// Print the summary as JSON
     ///
-    /// `records` is null if the records were not verified.
+    /// `records` is null if the records were not verified. If segments are compressed, `store_bytes` is the plain size,
+    /// and `compressed.store_bytes` what the stores take on the disk.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -60,6 +63,8 @@ struct Summary<'a> {
     missing: Vec<Stretch>,
     store_bytes: u64,
     index_bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    compressed: Option<Compression>,
     /// Whether opening the log for appending has to check or repair anything. False after a clean stop, and after a
     /// crash that left the files in a clean state.
     needs_recovery: bool,
@@ -67,6 +72,13 @@ struct Summary<'a> {
     is_remote: bool,
     /// The report on the segments that were scanned when the log was opened.
     scanned: &'a Report,
+}
+
+#[derive(Serialize)]
+struct Compression {
+    segments: u64,
+    /// What all stores take on the disk, the plain ones too.
+    store_bytes: u64,
 }
 
 impl Info {
@@ -97,6 +109,9 @@ impl Info {
                 .filter(|_| !is_remote)
                 .map(|segment| index_bytes(target.path(), segment))
                 .sum(),
+            compressed: (!is_remote)
+                .then(|| compression(target.path(), &segments))
+                .flatten(),
             needs_recovery: !scanned.segments.is_empty(),
             scanned: &scanned,
             is_remote,
@@ -133,6 +148,21 @@ fn index_bytes(directory: &Path, segment: &SegmentSummary) -> u64 {
     fs::metadata(directory.join(format!("{}.index", segment.base))).map_or(0, |found| found.len())
 }
 
+/// Returns `None` if no segment is compressed.
+fn compression(directory: &Path, segments: &[SegmentSummary]) -> Option<Compression> {
+    let (files, mut count) = (FsBackend::open_read_only(directory).ok()?, 0);
+    let sizes = segments.iter().map(|segment| {
+        let compressed = Compressed::open(&files, segment.base).ok().flatten();
+        count += u64::from(compressed.is_some());
+        compressed.map_or(segment.store_bytes, |it| it.file_bytes().0)
+    });
+    let store_bytes = sizes.sum();
+    (count > 0).then_some(Compression {
+        segments: count,
+        store_bytes,
+    })
+}
+
 fn print(out: &mut impl Write, summary: &Summary<'_>) -> io::Result<()> {
     writeln!(out, "log        {}", visible(summary.directory.as_bytes()))?;
     writeln!(out, "engine     {}", summary.engine)?;
@@ -147,6 +177,17 @@ fn print(out: &mut impl Write, summary: &Summary<'_>) -> io::Result<()> {
     writeln!(out, "stores     {}", bytes(summary.store_bytes))?;
     if summary.is_remote {
         return Ok(());
+    }
+    if let Some(compressed) = &summary.compressed {
+        let (size, segments) = (
+            compressed.store_bytes,
+            count(compressed.segments, "segment"),
+        );
+        writeln!(
+            out,
+            "on disk    {}, with {segments} compressed",
+            bytes(size)
+        )?;
     }
     writeln!(out, "indexes    {}", bytes(summary.index_bytes))?;
     for stretch in &summary.missing {

@@ -1,4 +1,4 @@
-//! Reads an index file as it is, without checking it.
+//! Reads an index file as it is, without checking it. For a compressed segment, reads the index that it stands for.
 
 use std::{
     fs::File,
@@ -8,7 +8,9 @@ use std::{
 
 use proglog::{
     Offset,
+    embed::Compressed,
     format::{ENTRY_BYTES, decode_entry},
+    storage::{FsBackend, FsFile},
 };
 use serde::Serialize;
 
@@ -18,6 +20,7 @@ pub(crate) struct IndexFile {
     path: PathBuf,
     /// `None` if the file is missing.
     file: Option<File>,
+    compressed: Option<Compressed<FsFile>>,
     bytes: u64,
 }
 
@@ -52,7 +55,17 @@ impl IndexFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => (0, None),
             Err(error) => return Err(Failure::io("open", &path, &error)),
         };
-        Ok(Self { path, file, bytes })
+        // Ignore errors: the dump of the store reports them.
+        let compressed = FsBackend::open_read_only(directory)
+            .and_then(|files| Compressed::open(&files, base))
+            .unwrap_or_default();
+        let bytes = (compressed.as_ref()).map_or(bytes, |it| it.entries() * ENTRY_BYTES);
+        Ok(Self {
+            path,
+            file,
+            compressed,
+            bytes,
+        })
     }
 
     /// Returns entry `n`, or `None` if the file ends before it.
@@ -88,9 +101,14 @@ impl IndexFile {
     }
 
     fn read(&self, position: u64, bytes_max: u64) -> Result<Vec<u8>, Failure> {
-        let Some(file) = &self.file else {
-            return Ok(Vec::new());
+        let read = match (&self.compressed, &self.file) {
+            (Some(compressed), _) => {
+                let mut entry = [0; 12].to_vec();
+                compressed.read_index(&mut entry, position).map(|_| entry)
+            }
+            (None, Some(file)) => read_at(file, position, bytes_max),
+            (None, None) => Ok(Vec::new()),
         };
-        read_at(file, position, bytes_max).map_err(|error| Failure::io("read", &self.path, &error))
+        read.map_err(|error| Failure::io("read", &self.path, &error))
     }
 }

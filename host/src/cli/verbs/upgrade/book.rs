@@ -153,7 +153,8 @@ impl BookLog {
             let base =
                 base_in_name(name, STORE_SUFFIX).or_else(|| base_in_name(name, INDEX_SUFFIX));
             let is_segments = |base| bases.contains(&base) || self.empty.contains(&base);
-            bytes.is_some() && base.is_some_and(is_segments)
+            bytes.is_some()
+                && (base.is_some_and(is_segments) || name == proglog::format::FORMAT_FILE)
         };
         let mut names = names(&self.directory)?;
         names.retain(|found| !is_ours(found));

@@ -114,7 +114,7 @@ pub(super) fn no_room(needed: Space, free: Space, is_one_stream: bool) -> Error 
 
 /// Returns whether a restored log has the file with this name.
 pub(super) fn is_restored(name: &str) -> bool {
-    lost::is_copied(name) || name == OUTBOX_FILE
+    lost::is_copied(name) || [OUTBOX_FILE, proglog::format::FORMAT_FILE].contains(&name)
 }
 
 /// The staging directory, which is removed when this value is dropped.

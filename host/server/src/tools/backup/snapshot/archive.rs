@@ -13,7 +13,8 @@ use std::{
 
 use proglog::{
     Offset,
-    format::{STORE_SUFFIX, base_in_name},
+    embed::COMPRESSED_FORMAT,
+    format::{FORMAT_FILE, STORE_SUFFIX, base_in_name},
 };
 use proglog_engine::home::STREAMS;
 use tar::{Builder, EntryType, Header};
@@ -128,6 +129,9 @@ impl Archive<'_> {
             self.add(&path(SIGN), EntryType::Regular, &[])?;
         }
         let (mut sizes, mut state) = (BTreeMap::new(), None);
+        if log.has_compressed {
+            self.add(&path(FORMAT_FILE), EntryType::Regular, COMPRESSED_FORMAT)?;
+        }
         for (file, mut held) in log.segments {
             self.add_segment(&path(&file), &mut held)
                 .map_err(unwritable)?;

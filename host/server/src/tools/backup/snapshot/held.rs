@@ -7,7 +7,10 @@ use std::{collections::BTreeMap, fs, io, path::Path, thread, time::Duration};
 
 use proglog::{
     Offset, Options,
-    embed::system::{current_names, current_path},
+    embed::{
+        Compressed,
+        system::{current_names, current_path},
+    },
     format::{ENTRY_BYTES, STORE_SUFFIX, base_in_name},
     storage::{Access, Backend, BackendFile, FsBackend, FsFile},
 };
@@ -33,6 +36,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(10);
 pub(super) struct HeldLog {
     pub(super) segments: BTreeMap<String, HeldFile>,
     pub(super) outbox: Option<Vec<u8>>,
+    pub(super) has_compressed: bool,
     /// The remaining files.
     pub(super) files: Option<Files>,
     pub(super) store_bytes: Vec<u64>,
@@ -132,8 +136,11 @@ impl HeldLog {
             let Some((found, (index, store))) = found.zip(opened.remove(&base)) else {
                 return Ok(None);
             };
+            let is_compressed = Compressed::open(&files, base)?.is_some();
+            held.has_compressed |= is_compressed;
             let index_bytes = match (&index, after) {
                 (None, _) => Ok(0),
+                (Some(index), _) if is_compressed => index.len(),
                 (Some(index), Some(next)) => entry_bytes(index, Offset::since(next, base)),
                 (Some(index), None) => written_bytes(index, segment.next.since(base)),
             };
@@ -148,12 +155,17 @@ impl HeldLog {
             }
             // The log reports 0 for a sealed segment that it cannot open.
             let bytes = match segment.store_bytes {
+                _ if is_compressed => found.len(),
                 0 if after.is_some() => found.len(),
                 bytes => bytes,
             };
             let shared = shared_version(&found).filter(|_| after.is_some() && bytes == found.len());
             held.hold(name, store, bytes, shared);
-            held.store_bytes.push(bytes);
+            (held.store_bytes).push(if is_compressed {
+                segment.store_bytes
+            } else {
+                bytes
+            });
             held.end.get_or_insert(segment.next);
             (held.lowest, after) = (base, Some(base));
         }
