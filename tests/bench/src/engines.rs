@@ -10,7 +10,7 @@ use proglog::{
 use proglog_engine::{Engine, native::NativeLog};
 
 use crate::{
-    proglog::{follow, options},
+    proglog::{compressing, follow, options},
     subject::{Group, Kind, Promise, Subject},
     values::{self, Seen, Values},
 };
@@ -54,6 +54,15 @@ pub const WASM: Kind = Kind {
         Ok(Box::new(crate::proglog::Library { log, keeps: false }))
     },
     kept,
+};
+
+pub const WASM_COMPRESSED: Kind = Kind {
+    name: "wasm engine, compressed",
+    open: |setup| {
+        let log = proglog_sandbox::sandboxed::Log::open(&setup.directory, compressing(setup)?)?;
+        Ok(Box::new(crate::proglog::Library { log, keeps: false }))
+    },
+    ..WASM
 };
 
 struct Hosted(Box<dyn Engine>);

@@ -61,6 +61,24 @@ pub const KEPT: Kind = Kind {
     kept,
 };
 
+/// proglog with compressed segments.
+pub const COMPRESSED: Kind = Kind {
+    name: "proglog, compressed",
+    group: Group::Proglog,
+    open: |setup| {
+        let log = Log::open(&setup.directory, compressing(setup)?)?;
+        Ok(Box::new(Library { log, keeps: false }))
+    },
+    kept,
+};
+
+/// Sets the option by its name, so that this still compiles for `AGAINST=`.
+pub fn compressing(setup: &Setup) -> Result<Options> {
+    let mut options = serde_json::to_value(options(setup))?;
+    options["compress"] = true.into();
+    Ok(serde_json::from_value(options)?)
+}
+
 pub fn options(setup: &Setup) -> Options {
     let options = Options::new().durability(match setup.promise {
         Promise::Buffered => Durability::Buffered,
@@ -136,6 +154,14 @@ macro_rules! subject {
             fn append_batch_shared(&self, values: &Values, range: Range<u64>) -> Result<()> {
                 self.log.append_batch(values.range(range))?;
                 Ok(())
+            }
+
+            fn store_samples(&mut self, samples: &[crate::workload::samples::Sample]) -> Result<()> {
+                for sample in samples {
+                    self.log.append(sample.record())?;
+                }
+                // A wide gap ends the segment, so that it is compressed.
+                Ok(self.log.skip_to(self.log.next_offset().plus(1 << 20))?)
             }
 
             /// Does nothing, because proglog has no call that only writes the buffer. It writes the buffer when it is full, as

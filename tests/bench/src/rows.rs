@@ -1,5 +1,6 @@
 //! Defines the rows: what each one measures, which contenders it compares, and its goals.
 
+mod compression;
 #[cfg(feature = "wasm")]
 mod concurrent;
 #[cfg(feature = "wasm")]
@@ -197,6 +198,7 @@ pub fn all() -> Vec<Row> {
     rows.extend(reads());
     rows.extend(opens());
     rows.extend(sizes());
+    rows.extend(compression::all());
     rows.extend(engines());
     #[cfg(feature = "wasm")]
     rows.extend(one_thread::all());

@@ -4,7 +4,10 @@ use std::{ops::Range, path::PathBuf, pin::Pin};
 
 use anyhow::{Result, bail};
 
-use crate::values::{Seen, Values};
+use crate::{
+    values::{Seen, Values},
+    workload::samples::Sample,
+};
 
 /// The durability that an append must guarantee when it returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +78,13 @@ pub trait Subject: Send + Sync {
     /// Appends records with one sync, under [`Promise::Synced`]. Several threads can call this at the same time.
     fn append_batch_shared(&self, _values: &Values, _range: Range<u64>) -> Result<()> {
         bail!("cannot append batches from several threads")
+    }
+
+    /// Stores records in batches of 100, as compactly as the subject can. By default, only their keys and values.
+    fn store_samples(&mut self, samples: &[Sample]) -> Result<()> {
+        let (values, end) = (Sample::values(samples), samples.len() as u64);
+        let mut starts = (0..end).step_by(100);
+        starts.try_for_each(|start| self.append_batch(&values, start..end.min(start + 100)))
     }
 
     /// Writes buffered records to the files, without a sync.

@@ -14,6 +14,8 @@ pub struct Values {
     pool: Vec<u8>,
     value_bytes: usize,
     folds: Vec<u64>,
+    /// If not empty, the values themselves, in place of random ones.
+    listed: Vec<Vec<u8>>,
 }
 
 impl Values {
@@ -29,13 +31,22 @@ impl Values {
             pool,
             value_bytes,
             folds: Vec::new(),
+            listed: Vec::new(),
         };
         values.folds = (0..PERIOD).map(|n| fold(values.value(n))).collect();
         values
     }
 
+    /// Returns given values, for [`Values::value`] and [`Values::range`] only.
+    pub fn listed(listed: Vec<Vec<u8>>) -> Self {
+        Self { listed, ..Self::new(0) }
+    }
+
     #[inline]
     pub fn value(&self, n: u64) -> &[u8] {
+        if let Some(value) = self.listed.get(n as usize) {
+            return value;
+        }
         let start = (n as usize).wrapping_mul(STRIDE_BYTES) & (POOL_BYTES - 1);
         &self.pool[start..start + self.value_bytes]
     }

@@ -2,6 +2,7 @@
 //! subject does not get another one's memory, threads or global settings.
 
 mod concurrent;
+pub mod samples;
 mod search;
 
 use std::{
@@ -97,6 +98,12 @@ pub enum Workload {
     ReverseScan,
     /// The time from an append until a subscriber has the record.
     Delivery,
+    /// Stores this many records of a kind that `samples.py` makes, and then measures.
+    Sample {
+        kind: &'static str,
+        records: u64,
+        measure: samples::Measure,
+    },
 }
 
 /// The log that a workload needs.
@@ -302,6 +309,7 @@ pub fn measure(workload: Workload, kind: &Kind, given: &Given<'_>) -> Result<f64
         }
         Workload::FirstSince => search::first_since(kind, given),
         Workload::ReverseScan => search::reverse_scan(kind, given),
+        Workload::Sample { kind: name, records, measure } => samples::measure(kind, given, name, records, measure),
         Workload::Delivery => concurrent::delivery(kind, given),
     }
 }

@@ -12,7 +12,8 @@ pub use self::{
     commitlog::KIND as COMMITLOG,
     lmdb::{KIND as LMDB, KIND_HELD as LMDB_HELD},
     okaywal::KIND as OKAYWAL,
-    raft_engine::KIND as RAFT_ENGINE,
+    raft_engine::{KIND as RAFT_ENGINE, KIND_LZ4 as RAFT_ENGINE_LZ4},
+    sqlite::KIND as SQLITE,
 };
 
 /// All peers, in the order of the tables.

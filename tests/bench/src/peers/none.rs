@@ -11,7 +11,7 @@ use crate::subject::{Group, Kind};
 
 #[cfg(not(feature = "wal-peers"))]
 pub use self::{ABSENT as OKAYWAL, ABSENT as RAFT_ENGINE};
-pub use self::{ABSENT as COMMITLOG, ABSENT as LMDB, ABSENT as LMDB_HELD};
+pub use self::{ABSENT as COMMITLOG, ABSENT as LMDB, ABSENT as LMDB_HELD, ABSENT as RAFT_ENGINE_LZ4, ABSENT as SQLITE};
 #[cfg(feature = "wal-peers")]
 pub use self::{okaywal::KIND as OKAYWAL, raft_engine::KIND as RAFT_ENGINE};
 

@@ -1,5 +1,5 @@
-//! raft-engine 0.4, TiKV's log for many Raft groups. It has one group here, or one per thread. Compression is off,
-//! because the values are random.
+//! raft-engine 0.4, TiKV's log for many Raft groups. It has one group here, or one per thread. Compression is off
+//! where the values are random.
 
 use std::ops::Range;
 
@@ -15,11 +15,18 @@ use crate::{
 pub const KIND: Kind = Kind {
     name: "raft-engine",
     group: Group::Peer,
-    open,
+    open: |setup| open(setup, 0),
     kept: |promise| match promise {
         Promise::Synced => "power cut",
         Promise::Buffered | Promise::Written => "kill -9",
     },
+};
+
+/// Compresses each batch with lz4.
+pub const KIND_LZ4: Kind = Kind {
+    name: "raft-engine, lz4",
+    open: |setup| open(setup, 1),
+    ..KIND
 };
 
 const GROUP: u64 = 1;
@@ -44,10 +51,10 @@ struct Peer {
     sync: bool,
 }
 
-fn open(setup: &Setup) -> Result<Box<dyn Subject>> {
+fn open(setup: &Setup, compressed_from_bytes: u64) -> Result<Box<dyn Subject>> {
     let config = Config {
         dir: setup.directory.to_str().context("not UTF-8")?.to_owned(),
-        batch_compression_threshold: ReadableSize(0),
+        batch_compression_threshold: ReadableSize(compressed_from_bytes),
         purge_threshold: ReadableSize::gb(64),
         ..Config::default()
     };

@@ -43,7 +43,7 @@ pub fn reverse_scan(kind: &Kind, given: &Given<'_>) -> Result<f64> {
 }
 
 /// Does not count the first pass, which maps the pages.
-fn passes_per_second(given: &Given<'_>, pass: impl Fn() -> Result<()>) -> Result<f64> {
+pub fn passes_per_second(given: &Given<'_>, mut pass: impl FnMut() -> Result<()>) -> Result<f64> {
     pass()?;
     let (start, mut passes) = (Instant::now(), 0);
     while start.elapsed() < given.least() {
