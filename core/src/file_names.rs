@@ -14,6 +14,8 @@ pub const FORMAT_FILE: &str = "proglog.format";
 pub(crate) const FORMAT_COPY: &str = "proglog.format.cut";
 /// The content of the [`FORMAT_FILE`] of a log that may have compressed segments.
 pub const COMPRESSED_FORMAT: &[u8] = b"compressed segments\n";
+/// The first bytes of a compressed store. No frame has this length.
+pub(crate) const STORE_MAGIC: [u8; 8] = *b"proglog\x03";
 
 /// The manifest of a snapshot, and the empty file that shows that it should have one.
 pub(crate) const SNAPSHOT_FILES: [&str; 2] = [".in-snapshot", "streams.manifest"];
@@ -41,7 +43,7 @@ pub fn may_be_index(start: &[u8]) -> bool {
 /// Returns whether a file that begins with these bytes may be a store. The first four bytes of a frame's length are zeros.
 #[must_use]
 pub fn may_be_store(start: &[u8]) -> bool {
-    may_be_index(start) || start.starts_with(&crate::format::table::STORE_MAGIC[..4])
+    may_be_index(start) || start.starts_with(&STORE_MAGIC[..4])
 }
 
 /// Fails unless `content`, that of the [`FORMAT_FILE`] in `directory`, is known. The error is [`Error::Io`], because callers

@@ -3,11 +3,12 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::block::{PLAIN_BYTES_MAX, STORED_BYTES_MAX};
-use crate::memory::{self, OutOfMemory};
+use crate::{
+    file_names::STORE_MAGIC,
+    memory::{self, OutOfMemory},
+};
 
-/// The first bytes of a compressed store. No frame has this length.
-pub(crate) const STORE_MAGIC: [u8; 8] = *b"proglog\x03";
-/// The first bytes of its index. Like every index, it begins with four zeros.
+/// The first bytes of a compressed segment's index. Like every index, it begins with four zeros.
 pub(crate) const INDEX_MAGIC: [u8; 8] = *b"\0\0\0\0log\x03";
 /// The most offsets that a compressed segment has, so that a crafted table cannot ask for endless index entries.
 pub(crate) const ENTRIES_MAX: u64 = 1 << 24;

@@ -9,8 +9,7 @@ use super::{
 use crate::{
     Error, Offset, Record,
     error::BoxedError,
-    file_names::{damaged_base, is_set_aside, store_name},
-    format::table::STORE_MAGIC,
+    file_names::{STORE_MAGIC, damaged_base, is_set_aside, store_name},
     memory,
     steps::pause,
     storage::{Access, Backend, compressed::Compressed, list_log, unreadable::read_around, zeros},

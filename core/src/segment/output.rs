@@ -4,11 +4,12 @@ use super::rewrite::SequentialWriter;
 use crate::{
     Error,
     error::BoxedError,
+    file_names::STORE_MAGIC,
     format::{
         ENTRY_BYTES,
         block::{self, PLAIN_BYTES_MAX},
         encode_entry,
-        table::{INDEX_MAGIC, STORE_MAGIC, Table},
+        table::{INDEX_MAGIC, Table},
     },
     index::hole_in,
     memory,

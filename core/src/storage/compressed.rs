@@ -17,10 +17,10 @@ use super::{
 };
 use crate::{
     Error, Offset, Result,
-    file_names::{index_name, store_name},
+    file_names::{STORE_MAGIC, index_name, store_name},
     format::{
         ENTRY_BYTES, LENGTH_BYTES, block, encode_entry, frame_bytes, parse_gap,
-        table::{Border, INDEX_MAGIC, STORE_MAGIC, TRAILER_BYTES, Table},
+        table::{Border, INDEX_MAGIC, TRAILER_BYTES, Table},
     },
     memory::{self, OutOfMemory},
     report::IndexState,

@@ -7,7 +7,7 @@ use std::{
 };
 
 /// The top-level modules, lowest first. Each may import only from those before it.
-const LAYERS: &str = "offset gap error memory file_names report steps sync storage format options index store segment log lib";
+const LAYERS: &str = "offset gap error memory file_names report steps sync format storage options index store segment log lib";
 
 #[test]
 fn imports_point_down() {
