@@ -65,11 +65,9 @@ fn commands_treat_a_compressed_log_like_a_plain_one(engine: &str) {
         code == 0 && said.starts_with("compressed 3 segments"),
         "{said}"
     );
-    assert!(
-        run(engine, "compress", &small, &[])
-            .1
-            .contains("compressed already")
-    );
+    fs::remove_file(small.join(FORMAT_FILE)).unwrap();
+    let said = run(engine, "compress", &small, &[]).1;
+    assert!(said.contains("compressed already") && small.join(FORMAT_FILE).exists());
     assert!(contents(&small)["0.store"].len() < 10_000);
     assert!(
         run(engine, "info", &small, &[])
@@ -148,4 +146,36 @@ fn a_damaged_segment_stays_plain() {
     let (code, said) = run("native", "compress", root.path(), &[]);
     assert!(code == 1 && said.contains("segment 0 is damaged"), "{said}");
     assert!(said.starts_with("compressed 2 segments"), "{said}");
+}
+
+#[test]
+fn damage_to_a_compressed_segment_leads_to_a_repair() {
+    let root = tempfile::tempdir().unwrap();
+    let run = |verb, args: &[&str]| run("native", verb, root.path(), args);
+    let damage = |position: fn(usize) -> usize| {
+        let path = root.path().join("0.store");
+        let mut store = fs::read(&path).unwrap();
+        let position = position(store.len());
+        store[position] ^= 1;
+        fs::write(path, store).unwrap();
+    };
+    write(root.path());
+    assert_eq!(run("compress", &[]).0, 0);
+    // The index has a copy of the table at the store's end.
+    damage(|bytes| bytes - 1);
+    let (code, said) = run("repair", &[]);
+    assert!(
+        code == 0 && said.contains("0 records lost; 1 segment rewritten"),
+        "{said}"
+    );
+    damage(|_| 100);
+    for (verb, args) in [
+        ("compress", &["--undo"][..]),
+        ("truncate", &["--after", "800"]),
+    ] {
+        let (code, said) = run(verb, args);
+        assert!(code == 1 && said.contains("proglog verify"), "{said}");
+    }
+    run("repair", &[]);
+    assert_eq!(run("compress", &["--undo"]).0, 0);
 }

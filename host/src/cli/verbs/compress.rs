@@ -13,7 +13,10 @@ use serde::Serialize;
 
 use crate::cli::{
     failure::{Done, Failure, exit},
-    output::{findings::verify_advice, note, print_json, print_report, progress::Progress},
+    output::{
+        findings::verify_advice, note, print_json, print_report, progress::Progress,
+        records::with_advice,
+    },
     target::EngineArgs,
     text::{bytes, count},
 };
@@ -74,7 +77,8 @@ impl Compress {
         }
         // This makes the checks of every writer, and reports a recovery.
         target.open_to_write(Options::new())?.0.log.close()?;
-        let summary = metadata::with_manifest(directory, || self.convert(directory))??;
+        let summary = metadata::with_manifest(directory, || self.convert(directory))?
+            .map_err(|failure| with_advice(failure, directory))?;
         for base in &summary.damaged {
             let advice = verify_advice(directory);
             note(&format!(
@@ -91,7 +95,6 @@ impl Compress {
             true => print_json(&summary)?,
             false => print_report(&self.describe(&summary))?,
         }
-        target.note_streams();
         Ok(match summary.damaged.is_empty() {
             true => ExitCode::SUCCESS,
             false => ExitCode::from(exit::DAMAGED),

@@ -220,6 +220,7 @@ impl Repair {
 impl Outcome {
     fn is_empty(&self) -> bool {
         self.repair.is_empty()
+            && self.repair.rewritten.is_empty()
             && self.metadata.is_empty()
             && !self.is_reopened
             && self.missing.is_empty()

@@ -12,7 +12,7 @@ use crate::cli::{
     failure::{Done, Failure},
     offsets::Stretch,
     options::{parse_bytes, parse_duration, parse_offset},
-    output::{note, print_result},
+    output::{note, print_result, records::with_advice},
     target::{EngineArgs, Target},
     text::{count, offsets},
 };
@@ -106,7 +106,8 @@ impl Truncate {
             predict(target, &*log, truncation, &before, &segments)?
         } else {
             log.close()?;
-            target.truncate(truncation, self.keep_state)?;
+            (target.truncate(truncation, self.keep_state))
+                .map_err(|it| with_advice(it, target.path()))?;
             let after = bounds(&*target.open_without_waiting()?)?;
             // Exclude any records that other writers have appended in the meantime.
             after.start..after.end.min(match truncation {

@@ -150,6 +150,10 @@ impl<B: Backend> Rewriter<B> {
         }
         let segment = self.open_to_rewrite(entry)?;
         if !Compression::is_wanted(&segment) {
+            if segment.compressed().is_some() {
+                // A copy of only the segments lacks the mark.
+                self.directory.write_retryable(mark_compressed)?;
+            }
             return Ok(None);
         }
         let (length, end) = (self.unshared_bytes(entry.base)?, segment.store_bytes());
