@@ -1,6 +1,6 @@
 //! Compressed segments under damage and faults. `tests/tests/suites/compression.rs` compares them with plain ones.
 
-use std::{collections::BTreeMap, fs};
+use std::collections::BTreeMap;
 
 use proglog::{
     Clock, Damaged, Error, GapCause, Log, NewRecord, Offset, Options, Result,
@@ -377,7 +377,7 @@ fn a_snapshot_keeps_its_links_and_gets_the_marker() -> Result<()> {
     log.roll()?;
     log.snapshot(&first)?;
     assert!(log.compress_segment(Offset(0)).is_err());
-    fs::remove_dir_all(first).unwrap();
+    std::fs::remove_dir_all(first).unwrap();
     assert!(log.compress_segment(Offset(0))?);
     log.snapshot(&second)?;
     assert!(second.join(FORMAT_FILE).exists());
