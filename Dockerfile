@@ -1,6 +1,6 @@
 # An image with the server, which keeps its logs in the volume /data: see docs/operate/containers.md.
 # packaging/test-image tests the last stage.
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends musl-tools
 WORKDIR /proglog
 COPY . .

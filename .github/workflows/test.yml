@@ -13,7 +13,7 @@ jobs:
     runs-on: ubuntu-latest
     # .ci/setup installs Debian's packages. The tests of failing disks mount file systems.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --init --privileged --shm-size 2g
     steps:
       - uses: actions/checkout@v5
@@ -22,7 +22,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run
 

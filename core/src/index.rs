@@ -634,8 +634,8 @@ impl<F: BackendFile> Index<F> {
     /// Adds encoded entries, even if the index is full.
     pub(crate) fn extend(&self, entries: &[u8]) -> Result<(), BoxedError> {
         self.reserve(entries.len() as u64 / ENTRY_BYTES)?;
-        for entry in entries.chunks_exact(ENTRY) {
-            self.push(entry.try_into().map(decode_entry).unwrap_or_default().1)?;
+        for entry in entries.as_chunks::<ENTRY>().0 {
+            self.push(decode_entry(*entry).1)?;
         }
         Ok(())
     }

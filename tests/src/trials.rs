@@ -71,7 +71,6 @@ macro_rules! cases {
 }
 
 /// Runs every case on all its subjects, with the command line options of `cargo test`. The cases come in named groups.
-#[must_use]
 pub fn main(groups: impl IntoIterator<Item = (&'static str, Vec<Case>)>) -> ExitCode {
     let arguments = Arguments::from_args();
     let is_alone = arguments.exact && arguments.filter.is_some();

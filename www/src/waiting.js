@@ -1,7 +1,6 @@
 // Waiting functions that end on a signal or a timeout, and clean up their listeners and timers.
 //
-// `AbortSignal.timeout` and `AbortSignal.any` would not do: Node.js 20 may garbage-collect such a signal before it
-// fires, and not all browsers have them.
+// `AbortSignal.timeout` and `AbortSignal.any` would not do: their timers cannot be renewed, and not all browsers have them.
 
 /**
  * Runs `task` until one of `signals` aborts or `ms` have passed. In either case, rejects at once with the abort reason.

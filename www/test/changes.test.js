@@ -569,21 +569,11 @@ async function compare(name, message) {
   assert.deepEqual(row.records.filter((it) => it.offset >= from).map((it) => `${it.offset} ${it.text()}`), expected, message);
 }
 
-/** Node.js 20 lacks `node:sqlite`, so this gives the guide the same calls on SQLite's WebAssembly build. */
-const SQLITE = `
-  const { oo1 } = await (await import("${new URL("../node_modules/@sqlite.org/sqlite-wasm/dist/node.mjs", import.meta.url)}")).default();
-  class DatabaseSync {
-    #db = new oo1.DB();
-    exec = (sql) => this.#db.exec(sql);
-    prepare = (sql) => ({ all: (...values) => this.#db.selectObjects(sql, values.length > 0 ? values : undefined) });
-  }`;
-
 test("the guide's program finds notes through changes", async () => {
   const guide = readFileSync(new URL("../../docs/apps/changes.md", import.meta.url), "utf8");
   const [code = "", ...others] = guide.match(/(?<=^```js\n).*?(?=^```)/gms) ?? [];
   assert.deepEqual(others, []);
   const program = code
-    .replace(/.*"node:sqlite";/, (line) => (parseInt(process.versions.node) < 24 ? SQLITE : line))
     .replace("proglog/changes", `${new URL("../src/changes.js", import.meta.url)}`)
     .replace("search.db", join(scratch.path, "search.db"))
     .replace("http://localhost:8080", server.url);

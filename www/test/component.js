@@ -41,7 +41,7 @@ export class Component {
     const decoded = (/** @type {any} */ it) => (it?.hex !== undefined ? unhex(it.hex) : it?.number ? BigInt(it.number) : it);
     const call = [`[${name === "open" ? "static" : "method"}]log.${name}`, ...args];
     this.#python.stdin.write(`${JSON.stringify(call, (_, it) => encoded(it))}\n`);
-    const { result, kind, message } = JSON.parse((await this.#lines.next()).value, (_, it) => decoded(it));
+    const { result, kind, message } = JSON.parse((await this.#lines.next()).value ?? "", (_, it) => decoded(it));
     if (kind) throw Object.assign(new Error(message), { kind: kind.replaceAll("-", "_") });
     return result ?? undefined;
   }

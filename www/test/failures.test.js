@@ -50,7 +50,7 @@ before(async () => {
   const [answer] = web.listeners("request");
   web.removeAllListeners("request").on("request", (request, response) => {
     if (isOffline) request.socket.destroy();
-    else if (request.url === STALLED) stalled.push(() => answer?.({ url: "/dist/proglog_bg.wasm" }, response));
+    else if (request.url === STALLED) stalled.push(() => answer?.(Object.assign(request, { url: "/dist/proglog_bg.wasm" }), response));
     else answer?.(request, response);
   });
   site = await Site.startPlain(profile, web);

@@ -172,6 +172,7 @@ function run(seed) {
     if (restores && happens(70)) stream.records.length = Math.max(stream.records.length - below(12), 0);
     if (happens(50)) stream.upload = { name: "", text: "" };
     if (delayed.length > 0 && happens(20)) answer(delayed[below(delayed.length)] ?? assert.fail());
+    /** @type {ReturnType<typeof steps.next> | undefined} */
     let step;
     try {
       step = resume();

@@ -53,7 +53,7 @@ impl PositionCache {
     /// Notes a lookup that bypassed the cache, which cancels out one that tried it. A scan makes one of each for every
     /// chunk, so it does not make the cache allocate.
     pub(super) fn note_bypass(&self) {
-        let _ = (self.lookups).fetch_update(Relaxed, Relaxed, |lookups| lookups.checked_sub(1));
+        let _ = (self.lookups).try_update(Relaxed, Relaxed, |lookups| lookups.checked_sub(1));
     }
 
     #[inline]

@@ -5,8 +5,8 @@ const BLOCK: usize = 64;
 
 /// Returns how many zeros `bytes` begins with.
 pub(crate) fn head(bytes: &[u8]) -> usize {
-    let blocks = bytes.chunks_exact(BLOCK).take_while(|block| all(block));
-    let at = blocks.count() * BLOCK;
+    let (blocks, _) = bytes.as_chunks::<BLOCK>();
+    let at = blocks.iter().take_while(|block| all(*block)).count() * BLOCK;
     let rest = bytes[at..].iter().position(|&byte| byte != 0);
     rest.map_or(bytes.len(), |rest| at + rest)
 }

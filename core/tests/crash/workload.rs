@@ -180,7 +180,7 @@ impl Workload {
             stopped.sending = None;
             if let Step::Append(values) = &step {
                 let sent = stopped.held.send(values);
-                stopped.sending = Some(sent).filter(|_| self.has_producers());
+                stopped.sending = self.has_producers().then_some(sent);
             }
             if let Step::Reopen = step {
                 let closed = log.close();

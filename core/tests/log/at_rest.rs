@@ -163,7 +163,9 @@ fn spoil(random: &mut fastrand::Rng, files: &mut Files) {
     let (store_name, index_name) = (last(files, "store"), last(files, "index"));
     let (mut store, mut index) = (files[&store_name].clone(), files[&index_name].clone());
     let begins: Vec<usize> = index
-        .chunks_exact(ENTRY_BYTES)
+        .as_chunks::<ENTRY_BYTES>()
+        .0
+        .iter()
         .map(|entry| u64::from_be_bytes(entry[4..].try_into().unwrap()) as usize)
         .collect();
     for _ in 0..random.usize(1..4) {

@@ -749,6 +749,7 @@ mod stream {
         _stream: Mutex<SubscriptionStream<MemoryBackend>>,
     }
 
+    #[expect(clippy::manual_noop_waker, reason = "the waker owns the stream")]
     impl Wake for Task {
         fn wake(self: Arc<Self>) {}
     }

@@ -141,7 +141,7 @@ pub(crate) fn cause_of(error: &Error) -> String {
     let message = error.to_string();
     template
         .split_once('\n')
-        .and_then(|(before, after)| message.strip_prefix(before)?.strip_suffix(after))
+        .and_then(|(before, after)| message.strip_circumfix(before, after))
         .map_or(message.clone(), ToOwned::to_owned)
 }
 

@@ -18,7 +18,7 @@ pub use time::{milliseconds, parse_duration, parse_since, parse_time, time_of};
 /// Removes UTF-8's byte-order mark, which Windows programs write before JSON.
 #[doc(hidden)]
 pub fn without_bom(text: &[u8]) -> &[u8] {
-    text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text)
+    text.trim_prefix(b"\xef\xbb\xbf")
 }
 
 /// Checks that a value is valid in a JSON stream. An empty value is allowed, because it is a tombstone.

@@ -444,7 +444,7 @@ impl Family {
                 return Ok(Some(next));
             }
             // Report the skipped copy, unless logrotate has a `.tmp` part, in which case a copy is expected.
-            skipped.extend(Some(next).filter(|_| !self.parts.iter().any(Part::is_temporary)));
+            skipped.extend((!self.parts.iter().any(Part::is_temporary)).then_some(next));
         }
         Ok(self.current.as_ref())
     }

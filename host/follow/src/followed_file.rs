@@ -172,7 +172,7 @@ impl FollowedFile {
         self.restore(stored);
         if stored.path == path_text(&self.path) {
             self.directory = stored.directory;
-            self.target = Some(PathBuf::from(&stored.target)).filter(|_| !stored.target.is_empty());
+            self.target = (!stored.target.is_empty()).then_some(PathBuf::from(&stored.target));
         }
         self.former = FormerTargets(stored.former.clone());
         (self.is_in_doubt, self.is_drained) = (stored.is_in_doubt, stored.is_gone);

@@ -81,7 +81,7 @@ impl LastLines {
 
     fn are_in(&self, part: &OpenPart, delimiter: u8) -> io::Result<bool> {
         for (end, line) in self.lines.iter().rev() {
-            let line = line.strip_suffix(&[delimiter]).unwrap_or(line);
+            let line = line.trim_suffix(&[delimiter]);
             let bytes = line.len() as u64 + 1;
             // The last line may have ended without a delimiter.
             if !(bytes..=part.part.bytes + 1).contains(end) {

@@ -140,7 +140,7 @@ impl Lines {
             this.changes.push(Change::Joined);
         }
         let goes_on = if start.is_in_line { "middle" } else { "first" };
-        let ends = Some("last").filter(|_| start.is_in_line);
+        let ends = start.is_in_line.then_some("last");
         if line_bytes > first_bytes_max {
             // Split at a UTF-8 character boundary, and not before a CR, which may be all that is left of the line.
             let is_inside = |at: &usize| this.bytes[*at] & 0xc0 == 0x80 || this.bytes[*at] == b'\r';

@@ -138,7 +138,7 @@ impl Mark {
         current: Option<&Part>,
     ) -> Self {
         let current = current.filter(|it| it.is_same_file(part));
-        let written = Some(part.modified_ns).filter(|_| part.has_time_of_lines());
+        let written = part.has_time_of_lines().then_some(part.modified_ns);
         Self {
             position,
             head: hash(&window.head),

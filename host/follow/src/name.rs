@@ -65,7 +65,7 @@ impl Rotation {
                 .strip_suffix(extension)
                 .and_then(|it| it.strip_suffix('.'));
             // Compression may replace the extension, as in app.2026-12-25.gz.
-            let added = added.or(Some(rest).filter(|_| plain != part))?;
+            let added = added.or((plain != part).then_some(rest))?;
             let is_address = Ipv4Addr::from_str(added.trim_start_matches(SEPARATORS)).is_ok();
             (!is_address).then_some((Style::Infix, added))
         };

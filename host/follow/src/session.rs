@@ -167,7 +167,11 @@ impl<'a> Session<'a> {
         to: &Destination,
         caller: &mut C,
     ) -> Result<(), C::Error> {
-        let watcher = Some(&mut self.watcher).filter(|_| self.follower.settings.is_following);
+        let watcher = self
+            .follower
+            .settings
+            .is_following
+            .then_some(&mut self.watcher);
         let mut round = self.follower.read(to, watcher)?;
         self.pass_notes(caller);
         self.follower.open(to, &mut round)?;

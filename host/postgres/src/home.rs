@@ -224,7 +224,7 @@ impl PostgresHome {
         drop(preload);
         Ok(self.load()?.map(|mut found| {
             let (mut preload, files) = (lock(&self.preload), mem::take(&mut found.files));
-            preload.files = Some(files).filter(|_| preload.statements == statements + 1);
+            preload.files = (preload.statements == statements + 1).then_some(files);
             found
         }))
     }

@@ -343,7 +343,7 @@ pub(crate) fn user_file(on_unix: &str, on_windows: &str) -> Option<PathBuf> {
 /// Splits `HOST:PORT` or `[ADDRESS]:PORT`. The port may be empty.
 pub(crate) fn split_port(text: &str) -> Result<(&str, &str)> {
     match text.strip_prefix('[').and_then(|it| it.split_once(']')) {
-        Some((address, port)) => Ok((address, port.strip_prefix(':').unwrap_or(port))),
+        Some((address, port)) => Ok((address, port.trim_prefix(':'))),
         None if text.matches(':').count() > 1 => {
             Err(invalid("a login must end with @, and IPv6 needs brackets"))
         }

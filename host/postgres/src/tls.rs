@@ -56,8 +56,8 @@ enum Level {
 impl Tls {
     /// Reads the files that the parameters name. A Unix socket has no TLS, whatever they say.
     pub(crate) fn of(parameters: &Parameters, is_socket: bool) -> Result<Self> {
-        let level = Some(Level::of(parameters)?).filter(|_| !is_socket);
-        let level = level.unwrap_or(Level::Disable);
+        let level = Level::of(parameters)?;
+        let level = if is_socket { Level::Disable } else { level };
         let negotiations = [
             ("postgres", SslNegotiation::Postgres),
             ("direct", SslNegotiation::Direct),
@@ -246,10 +246,8 @@ impl Verifier {
         signed: &DigitallySignedStruct,
     ) -> Option<Result<HandshakeSignatureValid, rustls::Error>> {
         ParsedCertificate::try_from(certificate).err()?;
-        let info = Certificate::from_der(certificate)
-            .ok()?
-            .tbs_certificate
-            .subject_public_key_info;
+        let certificate = Certificate::from_der(certificate).ok()?;
+        let info = certificate.tbs_certificate().subject_public_key_info();
         let (key, signature) = (info.subject_public_key.raw_bytes(), signed.signature());
         let (_, algorithms) = (self.algorithms.mapping.iter()).find(|it| it.0 == signed.scheme)?;
         let is_valid =
@@ -303,9 +301,10 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         // Claiming such a scheme must not avoid the check of an ordinary key.
         let has_such_key = || {
-            let key = Certificate::from_der(certificate)
-                .map(|it| it.tbs_certificate.subject_public_key_info);
-            key.is_ok_and(|it| unchecked_scheme(&it.algorithm) == Some(signature.scheme))
+            Certificate::from_der(certificate).is_ok_and(|it| {
+                let key = it.tbs_certificate().subject_public_key_info();
+                unchecked_scheme(&key.algorithm) == Some(signature.scheme)
+            })
         };
         if self.unchecked.contains(&signature.scheme) && has_such_key() {
             return Ok(HandshakeSignatureValid::assertion());

@@ -167,16 +167,26 @@ pub(crate) fn add_to_linker(linker: &mut Linker<State>) -> anyhow::Result<()> {
     link!(linker, fd_prestat_get(fd: i32, stat: i32));
     link_transfer!(linker, fd_pwrite, write);
     link!(linker, fd_read(fd: i32, parts: i32, len: i32, read: i32) if len);
-    link!(linker, fd_readdir(fd: i32, entries: i32, len: i32, cookie: i64, used: i32));
-    link!(linker, fd_seek(fd: i32, by: i64, whence: i32, position: i32));
+    link!(
+        linker,
+        fd_readdir(fd: i32, entries: i32, len: i32, cookie: i64, used: i32)
+    );
+    link!(
+        linker,
+        fd_seek(fd: i32, by: i64, whence: i32, position: i32)
+    );
     linker.func_wrap("wasi_snapshot_preview1", "fd_sync", fd_sync)?;
     link!(linker, fd_write(fd: i32, parts: i32, len: i32, written: i32) if len);
     link!(linker, path_create_directory(fd: i32, path: i32, len: i32));
-    link!(linker, path_filestat_get(fd: i32, flags: i32, path: i32, len: i32, stat: i32));
+    link!(
+        linker,
+        path_filestat_get(fd: i32, flags: i32, path: i32, len: i32, stat: i32)
+    );
     linker.func_wrap("wasi_snapshot_preview1", "path_open", path_open)?;
-    link!(linker, path_rename(
-        fd: i32, path: i32, len: i32, to_fd: i32, to_path: i32, to_len: i32
-    ));
+    link!(
+        linker,
+        path_rename(fd: i32, path: i32, len: i32, to_fd: i32, to_path: i32, to_len: i32)
+    );
     link!(linker, path_unlink_file(fd: i32, path: i32, len: i32));
     link!(linker, random_get(bytes: i32, len: i32));
     linker.func_wrap(

@@ -123,7 +123,7 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
     let (power, base) = match (unit.strip_suffix("ib"), unit.strip_suffix('b')) {
         (Some(prefix), _) => (prefix, 1024_u128),
         (None, Some(prefix)) => (prefix, 1000),
-        (None, None) => (unit.strip_suffix('i').unwrap_or(&unit), 1024),
+        (None, None) => (unit.trim_suffix('i'), 1024),
     };
     let power = match power {
         "" if base != 1024 || unit.is_empty() => 0,

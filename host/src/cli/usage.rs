@@ -10,10 +10,7 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
-use crate::cli::{
-    failure::{Failure, exit},
-    variables,
-};
+use crate::cli::{failure::Failure, variables};
 
 /// The exit codes of all verbs, for `proglog help` and the manual pages. A test compares them with the table in
 /// docs/cli/command-line.md.
@@ -93,10 +90,10 @@ pub(crate) fn report(error: &Error, command: &Command, args: &[String]) -> ExitC
         }
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             let failure = Failure::usage("no command was given; choose one of these");
-            failure.report(as_json);
+            let code = failure.report(as_json);
             // Print the list of commands. Ignore a write error: the exit code still reports the failure.
             let _ = error.print();
-            ExitCode::from(exit::USAGE)
+            code
         }
         _ => {
             let verb = args.get(1).and_then(|arg| command.find_subcommand(arg));
@@ -148,7 +145,7 @@ fn with_tip(what: String, verb: &Command, unknown: &str, args: &[String]) -> Str
 /// Returns clap's message and tips as one line, without the usage and the pointer to `--help` that follow them.
 fn on_one_line(error: &Error) -> String {
     let text = error.render().to_string();
-    let lines = text.strip_prefix("error: ").unwrap_or(&text).lines();
+    let lines = text.trim_prefix("error: ").lines();
     let is_footer =
         |line: &str| line.starts_with("Usage: ") || line.starts_with("For more information");
     let mut line = String::new();

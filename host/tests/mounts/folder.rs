@@ -11,14 +11,14 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use fuser::{
-    BackgroundSession, BsdFileFlags, Config, FileAttr, FileHandle, FileType, Filesystem,
-    FopenFlags, Generation, INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, Owner,
-    RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
-    ReplyOpen, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    BackgroundSession, Config, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
+    INodeNo, InitFlags, KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, RenameFlags,
+    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen,
+    ReplyWrite, Request, SecurityContext, SetAttr, WriteFlags,
 };
 use rustix::io::Errno;
 use tempfile::TempDir;
@@ -159,30 +159,20 @@ impl Filesystem for Folder {
         &self,
         _: &Request,
         inode: INodeNo,
-        mode: Option<u32>,
-        user: Option<u32>,
-        group: Option<u32>,
-        bytes: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        change: SetAttr,
         _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {
         let set = || {
             let path = self.path_of(inode)?;
-            if let Some(bytes) = bytes {
+            if let Some(bytes) = change.size {
                 File::options().write(true).open(&path)?.set_len(bytes)?;
             }
-            if let Some(mode) = mode {
-                fs::set_permissions(&path, Permissions::from_mode(mode))?;
+            if let Some(mode) = change.mode {
+                fs::set_permissions(&path, Permissions::from_mode(mode.bits().into()))?;
             }
-            chown(&path, user, group)?;
+            chown(&path, change.uid, change.gid)?;
             self.attributes(inode)
         };
         answer!(reply, set(), found => reply.attr(&TTL, &found));
@@ -221,17 +211,20 @@ impl Filesystem for Folder {
         _: &Request,
         _: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
-        _: i32,
+        mode: Mode,
+        _: Mode,
+        _: OpenFlags,
         _: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let create = || {
             let mut options = File::options();
             options.read(true).write(true).create(true).truncate(false);
-            let file = options.mode(mode).open(self.path.join(name))?;
+            let file = options
+                .mode(mode.bits().into())
+                .open(self.path.join(name))?;
             Ok((self.attributes_at(name)?, file))
         };
         answer!(reply, create(), (found, file) => {
@@ -339,16 +332,15 @@ impl Filesystem for Folder {
         _: LockOwner,
         _: u64,
         _: u64,
-        kind: i32,
+        kind: LockType,
         _: u32,
         _: bool,
         reply: ReplyEmpty,
     ) {
-        const F_UNLCK: i32 = 2;
         let lock = || {
             let file = self.opened(handle)?;
             match kind {
-                F_UNLCK => file.unlock(),
+                LockType::Unlock => file.unlock(),
                 _ => file.try_lock().map_err(|_| Errno::AGAIN.into()),
             }
         };

@@ -61,8 +61,8 @@ const O_CREAT: c_int = rustix::fs::OFlags::CREATE.bits().cast_signed();
 
 replace! {
     fn open64(path: Name, flags: c_int, mode: u32) -> c_int, if flags & O_CREAT != 0;
-    fn write(file: c_int, bytes: *const u8, count: usize) -> isize, if file > 2;
-    fn pwrite64(file: c_int, bytes: *const u8, count: usize, at: i64) -> isize, if true;
+    fn write(file: c_int, bytes: *const c_void, count: usize) -> isize, if file > 2;
+    fn pwrite64(file: c_int, bytes: *const c_void, count: usize, at: i64) -> isize, if true;
     fn ftruncate64(file: c_int, bytes: i64) -> c_int, if true;
     fn mkdir(path: Name, mode: u32) -> c_int, if true;
     fn rmdir(path: Name) -> c_int, if true;

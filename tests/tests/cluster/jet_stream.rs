@@ -296,7 +296,7 @@ fn a_refusal_by_an_outdated_leader_doubles_no_append_and_loses_no_stream() {
     // Creating a stream writes its file twice: a placeholder, then the configuration. Let the first write pass.
     let mut seen = HashSet::new();
     let _of_files = Observer::answering(&nodes, "proglog.files.>", move |subject, _| {
-        Some(refusal.into()).filter(|_| !seen.insert(subject.to_owned()))
+        (!seen.insert(subject.to_owned())).then_some(refusal.into())
     });
     let values = Vec::from_iter(0..30);
     for value in &values {

@@ -61,9 +61,9 @@ fn repair_large_store(machine: &mut Machine) -> Result<(), String> {
     let lost: Vec<_> = repair
         .lost
         .iter()
-        .map(|it| it.first.0..=it.last.0)
+        .map(|it| (it.first.0, it.last.0))
         .collect();
-    match lost == [BAD.into()..=BAD.into()] {
+    match lost == [(BAD.into(), BAD.into())] {
         true => Ok(()),
         false => Err(format!("the repair of a large store gives up {lost:?}")),
     }

@@ -91,7 +91,7 @@ impl Module {
                     }
                 }
                 Payload::ImportSection(section) => {
-                    for import in section {
+                    for import in section.into_imports() {
                         let import = import.expect("an import");
                         imports.insert(import.name.to_owned());
                         imported_from.insert(import.module.to_owned());

@@ -13,7 +13,7 @@ const userOf = (c) => c.req.header("x-user") ?? "alice";
 const app = new Hono();
 
 app.post("/api/chat", async (c) => {
-  const { id: chat, messages } = await c.req.json();
+  const { id: chat, messages } = await c.req.raw.json();
   return answers.write({ user: userOf(c), chat, messages, request: c.req.raw }, async (abortSignal, history) => {
     const prompt = await convertToModelMessages(history, { ignoreIncompleteToolCalls: true });
     const { stream } = streamText({ model, prompt, tools, toolApproval: { weather: "user-approval" }, abortSignal });

@@ -171,8 +171,8 @@ impl<B: Backend> DiskSpace<B> {
                 if below > self.segments.list().active().base {
                     self.seal_to_free_space()?;
                 }
-                let files = Some(Arc::clone(self.writer.lock()?.active().files()))
-                    .filter(|_| cfg!(unix) && self.scheduler.worker().is_running());
+                let files = Arc::clone(self.writer.lock()?.active().files());
+                let files = (cfg!(unix) && self.scheduler.worker().is_running()).then_some(files);
                 self.truncator.remove_segments_before(&removing, below)?;
                 if cfg!(unix)
                     && let Some(files) = files

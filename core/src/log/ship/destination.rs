@@ -86,7 +86,7 @@ impl<B: Backend> Destination for Log<B> {
             if !self.has(after)? {
                 return Ok(Delivery::Lost);
             }
-            last = last.or(Some(after.last).filter(|_| after.source == shipment.source));
+            last = last.or((after.source == shipment.source).then_some(after.last));
         }
         let (mut unsynced, mut failure) = (Vec::new(), None);
         for batch in shipment.batches {

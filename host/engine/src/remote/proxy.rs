@@ -91,7 +91,7 @@ fn is_exempt(host: &str, list: &str) -> bool {
         _ if entry == "*" => true,
         Ok(address) => is_in_range(address, entry),
         Err(_) => {
-            let domain = entry.strip_prefix("*.").unwrap_or(entry).trim_matches('.');
+            let domain = entry.trim_prefix("*.").trim_matches('.');
             let below = host.strip_suffix(&domain.to_ascii_lowercase());
             below.is_some_and(|it| it.is_empty() || it.ends_with('.'))
         }

@@ -20,7 +20,7 @@ pub fn parse_since(text: &str) -> Option<u64> {
         "now" => now,
         "today" => today(),
         "yesterday" => today() - DAY,
-        _ => match parse_duration(text.strip_suffix(" ago").unwrap_or(text)) {
+        _ => match parse_duration(text.trim_suffix(" ago")) {
             Some(ago) => now.checked_sub(ago)?,
             None => calendar_time(text.trim())?,
         },

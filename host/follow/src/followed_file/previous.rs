@@ -50,7 +50,7 @@ impl Departure {
         Some(Self {
             part_number,
             mark: Mark::parse(&stored.mark, position)?,
-            target: Some(PathBuf::from(&stored.target)).filter(|_| !stored.target.is_empty()),
+            target: (!stored.target.is_empty()).then_some(PathBuf::from(&stored.target)),
         })
     }
 

@@ -41,7 +41,7 @@ impl Follower<'_> {
         let (all, mut seen): (HashSet<_>, _) = (files.iter().collect(), HashSet::new());
         for part in &files {
             let whole = originals_of(part).find(|it| it.1.is_likely() && all.contains(&it.0));
-            let twice = Some(part.clone()).filter(|_| !seen.insert(part));
+            let twice = (!seen.insert(part)).then_some(part.clone());
             if let Some(file) = twice.or(whole.map(|it| it.0)) {
                 let (part, file) = (part.display(), file.display());
                 return Err(Error::new(

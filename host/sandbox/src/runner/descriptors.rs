@@ -27,7 +27,7 @@ impl DescriptorBudget {
 
     pub(super) fn take(&'static self, count: u64) -> Option<Descriptors> {
         let subtract = |free: u64| free.checked_sub(count);
-        self.free.fetch_update(Relaxed, Relaxed, subtract).ok()?;
+        self.free.try_update(Relaxed, Relaxed, subtract).ok()?;
         Some(Descriptors {
             budget: self,
             count,

@@ -38,7 +38,8 @@ fn interrupted<T: Send>(
                     .map_or(Ok(()), |it| it(guest))
             });
         }
-        Some(work.join().unwrap()).filter(|_| between.is_none())
+        let result = work.join().unwrap();
+        between.is_none().then_some(result)
     })
 }
 

@@ -140,7 +140,7 @@ fn a_write_that_ends_after_any_byte_is_cut_off() {
 fn written_records_survive_a_kill() {
     if let Some(directory) = alone::argument() {
         let log = written(directory.as_ref());
-        for n in log.next_offset().unwrap().0.. {
+        for n in log.next_offset().unwrap().0..u64::MAX {
             log.append(&value_of(n)).unwrap();
             // A report of each record would take most of the time, and the kill would rarely meet a copy.
             if n % 100 == 0 {

@@ -108,7 +108,7 @@ fn narrowest<'a, T>(rules: &'a [(String, T)], stream: &str) -> Option<&'a T> {
 
 /// Refuses the patterns that would silently match no stream.
 fn parse_pattern(pattern: &str) -> Result<String, String> {
-    let prefix = pattern.strip_suffix('*').unwrap_or(pattern);
+    let prefix = pattern.trim_suffix('*');
     match pattern.is_empty() || prefix.starts_with(['/', ' ']) || prefix.contains(['*', '{']) {
         true => Err(format!(
             "{pattern:?} is no pattern of streams; give a name, or a prefix with * at its end, such as 'lists/*'"

@@ -69,8 +69,7 @@ mod tests {
             let mut client = TcpStream::connect(address).await.unwrap();
             let (mut server, _) = listener.accept().await.unwrap();
             client.shutdown().await.unwrap();
-            let (client, mut departure) =
-                (Some(client).filter(|_| !has_left), Departure::default());
+            let (client, mut departure) = ((!has_left).then_some(client), Departure::default());
             server.write_all(b"answer").await.unwrap();
             let failed = poll_fn(|cx| match departure.check(&server, cx) {
                 Ok(()) => Poll::Pending,

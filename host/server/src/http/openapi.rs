@@ -27,7 +27,7 @@ pub(super) fn build<'a>(
         }
         let names = path
             .split('/')
-            .filter_map(|it| it.strip_prefix('{')?.strip_suffix('}'));
+            .filter_map(|it| it.strip_circumfix('{', '}'));
         let of_path = names.map(|name| &document["components"]["parameters"][name]);
         let others = operation["parameters"].as_array().into_iter().flatten();
         operation["parameters"] = others.chain(of_path).cloned().collect();

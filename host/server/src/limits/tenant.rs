@@ -431,7 +431,7 @@ fn is_nearly(count: usize, count_max: usize) -> bool {
 /// Adds to a count and returns the sum, unless that would exceed `sum_max`.
 fn add_within(count: &AtomicUsize, more: usize, sum_max: usize) -> Option<usize> {
     let add = |count: usize| count.checked_add(more).filter(|&it| it <= sum_max);
-    count.fetch_update(SeqCst, SeqCst, add).ok().and_then(add)
+    count.try_update(SeqCst, SeqCst, add).ok().and_then(add)
 }
 
 #[cfg(test)]

@@ -279,7 +279,8 @@ impl Checkpoint {
             found => found?,
         };
         self.state.note_unseen(found.absent_below);
-        Ok(Some(self.advance(next, found, home)).filter(|_| !is_overtaken))
+        let advanced = self.advance(next, found, home);
+        Ok((!is_overtaken).then_some(advanced))
     }
 
     /// Applies `records`, which continue after the end of `engine`. Returns their size.

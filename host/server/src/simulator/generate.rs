@@ -139,7 +139,10 @@ impl Simulation {
             Action::Position if one_in(random, 4) => Change::Follow(self.next_number()),
             Action::Position => Change::Position {
                 reader: random.usize(..READERS),
-                at: Some(self.bookmark(random, name)).filter(|_| !one_in(random, 8)),
+                at: {
+                    let at = self.bookmark(random, name);
+                    (!one_in(random, 8)).then_some(at)
+                },
             },
             // Sometimes delete a closed stream, because it refuses most other requests.
             _ if self.log(name).is_closed() && one_in(random, 4) => Change::Delete,
@@ -170,7 +173,8 @@ impl Simulation {
         settings.compacts = self.plan.has_replicas && random.bool();
         let fork = is_fork.then(|| {
             let source = self.stream(random, true);
-            let at = Some(self.bookmark(random, source)).filter(|_| !one_in(random, 3));
+            let at = self.bookmark(random, source);
+            let at = (!one_in(random, 3)).then_some(at);
             let offset = at.as_ref().map_or(usize::MAX, |at| at.offset);
             let (log, wanted) = (self.log(source), self.messages(random));
             let part = log.slots.get(offset..).and_then(|rest| rest.get(..wanted));

@@ -11,7 +11,6 @@ use super::{
     faults::Outage,
     journal::JOURNAL,
     log::{Condition, Marks},
-    model::NAMES,
     plan::{one_in, pick},
     request::letter,
     server::Server,
@@ -171,8 +170,8 @@ impl Simulation {
         let place = |it: &StoredEntry| (it.part.clone(), it.record.offset());
         let is_lost = |entry: &StoredEntry| lost.iter().any(|it| place(it) == place(entry));
         let mut model = self.model().clone();
-        for name in 1..NAMES {
-            let Some(log) = &mut model.logs[name] else {
+        for (name, log) in model.logs.iter_mut().enumerate().skip(1) {
+            let Some(log) = log else {
                 continue;
             };
             let has_kind = |entry: &StoredEntry, kind| {

@@ -34,7 +34,8 @@ pub(super) struct Step {
 impl Simulation {
     pub(super) fn step(&mut self, step: Step) -> Checked {
         let random = &mut Rng::with_seed(step.seed);
-        let fault = Some(Fault::new(&mut random.fork())).filter(|_| step.has_fault);
+        let fault = Fault::new(&mut random.fork());
+        let fault = step.has_fault.then_some(fault);
         let (action, name) = (self.plan.action(random), self.name(random));
         match action {
             Action::Read => self.begin_read(random, name, false, false),

@@ -265,7 +265,7 @@ impl Account {
         } else if let Some(freed) = counted(old).checked_sub(new) {
             // Apply only decreases: the copied totals may already include growth, but space freed by retention is
             // needed at once.
-            let _ = (self.bytes).fetch_update(SeqCst, SeqCst, |it| Some(it.saturating_sub(freed)));
+            let _ = (self.bytes).try_update(SeqCst, SeqCst, |it| Some(it.saturating_sub(freed)));
         }
         let change = usize::from(new == UNMEASURED).wrapping_sub((old == UNMEASURED).into());
         if change != 0 {
@@ -328,7 +328,7 @@ impl Usage {
     }
 
     pub(super) fn set_if(&self, new: u64, accepts: impl Fn(u64) -> bool) -> bool {
-        let set = (self.bytes).fetch_update(SeqCst, SeqCst, |old| accepts(old).then_some(new));
+        let set = (self.bytes).try_update(SeqCst, SeqCst, |old| accepts(old).then_some(new));
         set.map(|old| self.account.replace(old, new)).is_ok()
     }
 }

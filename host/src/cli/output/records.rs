@@ -178,7 +178,7 @@ impl RecordWriter {
         }
         let value = record.value();
         if self.escapes {
-            let line = value.strip_suffix(b"\r").unwrap_or(value);
+            let line = value.trim_suffix(b"\r");
             return writeln!(self.out, "{}", visible(line));
         }
         self.out.write_all(value)?;

@@ -119,7 +119,7 @@ fn page(command: &Command) -> io::Result<Vec<u8>> {
     roff.control("nf", []);
     // Skip the "Examples:" line, because the section already has a heading.
     for line in examples.lines().skip(1) {
-        roff.text([roman(line.strip_prefix("  ").unwrap_or(line))]);
+        roff.text([roman(line.trim_prefix("  "))]);
     }
     roff.control("fi", []);
     if !is_whole {

@@ -140,7 +140,7 @@ fn doubt_about(log: &str) -> Option<&'static str> {
         Some("give the stream's name, which is the part of its URL after /v1/stream/")
     } else if log.contains('{') && log.contains('}') {
         Some("claims in braces work only in the --jwt-… rules of `proglog serve`")
-    } else if log.strip_suffix('*').unwrap_or(log).contains('*') {
+    } else if log.trim_suffix('*').contains('*') {
         Some("`*` works only at the end")
     } else {
         None

@@ -88,7 +88,8 @@ impl OutboxState {
     }
 
     fn newest(file: &[u8]) -> Option<Self> {
-        let states = file.chunks_exact(SLOT_BYTES).filter_map(Self::decode);
+        let (slots, _) = file.as_chunks::<SLOT_BYTES>();
+        let states = slots.iter().filter_map(|it| Self::decode(it));
         states.max_by_key(|it| it.writes)
     }
 
@@ -244,7 +245,8 @@ impl OutboxState {
         let source = source_in(&mut slot);
         let last = ProducerLast::new(slot.get_u64(), Offset(slot.get_u64()));
         let count = usize::try_from(slot.get_u64()).ok()?;
-        let sources = slot.chunks_exact(SOURCE_BYTES).take(count);
+        let (sources, _) = slot.as_chunks::<SOURCE_BYTES>();
+        let sources = sources.iter().map(|it| it.as_slice()).take(count);
         let sources =
             Vec::from_iter(sources.map(|mut it| (Offset(it.get_u64()), source_in(&mut it))));
         let is_valid = sources.first()?.0 <= cursor

@@ -38,7 +38,7 @@ impl AddressShare {
     #[must_use]
     pub fn take(bytes: u64) -> Option<Self> {
         let bytes = bytes.checked_next_multiple_of(PAGE_BYTES)?;
-        let taken = FREE_BYTES.fetch_update(Relaxed, Relaxed, |free| free.checked_sub(bytes));
+        let taken = FREE_BYTES.try_update(Relaxed, Relaxed, |free| free.checked_sub(bytes));
         taken.ok().map(|_| Self(bytes))
     }
 }

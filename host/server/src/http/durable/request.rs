@@ -38,8 +38,8 @@ pub(super) fn cursor_bytes(Cursor { life, offset }: Cursor) -> [u8; 2 * DIGITS +
     let mut text = [b'0'; 2 * DIGITS + 1];
     text[DIGITS] = b'_';
     for (digits, number) in text.chunks_mut(DIGITS + 1).zip([high, offset.0]) {
-        let mut buffer = itoa::Buffer::new();
-        let number = buffer.format(number % GROUP).as_bytes();
+        let mut buffer = std::fmt::NumBuffer::new();
+        let number = (number % GROUP).format_into(&mut buffer).as_bytes();
         digits[DIGITS - number.len()..DIGITS].copy_from_slice(number);
     }
     text
@@ -56,7 +56,7 @@ pub(super) fn parse_start(text: &str) -> Outcome<Start> {
 
 /// Parses an offset, or the id of an event.
 pub(in crate::http) fn parse_cursor(text: &str) -> Outcome<Cursor> {
-    let text = text.strip_suffix(CLOSED_MARK).unwrap_or(text);
+    let text = text.trim_suffix(CLOSED_MARK);
     let number = |digits| whole_number(digits).filter(|&it| it < GROUP);
     let cursor = text.split_once('_').and_then(|(high, low)| {
         let (high, low) = (number(high)?, number(low)?);

@@ -133,7 +133,7 @@ impl Held {
                 (fits || all == self.bytes).then_some(all + more)
             };
             let bytes = &tenant.memory.portions[self.purpose as usize].bytes;
-            bytes.fetch_update(SeqCst, SeqCst, add).is_ok()
+            bytes.try_update(SeqCst, SeqCst, add).is_ok()
         };
         if !add_to(&self.tenant) {
             return false;

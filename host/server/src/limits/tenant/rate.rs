@@ -77,7 +77,7 @@ impl Rate {
         let add = |paid_ns| {
             (ahead_ns(paid_ns) <= ahead_ns_max).then(|| now_ns.saturating_add(ahead_ns(paid_ns)))
         };
-        match self.paid_ns.fetch_update(Relaxed, Relaxed, add) {
+        match self.paid_ns.try_update(Relaxed, Relaxed, add) {
             Ok(paid_ns) => Ok(Duration::from_nanos(ahead_ns(paid_ns))),
             Err(paid_ns) => Err(Duration::from_nanos(ahead_ns(paid_ns) - ahead_ns_max)),
         }

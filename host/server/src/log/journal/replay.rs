@@ -143,7 +143,7 @@ pub(super) fn list_parts(disk: &dyn Disk, journal: &Path) -> Result<Option<Vec<(
     (names.iter()).try_for_each(|it| FsBackend::check_format(&journal.join(it)))?;
     let part_of = |name: &String| {
         let name = name.trim_end_matches('/');
-        let number = name.strip_suffix(REMOVED).unwrap_or(name).parse::<i64>();
+        let number = name.trim_suffix(REMOVED).parse::<i64>();
         Some((number.ok()?.try_into().ok()?, name.ends_with(REMOVED)))
     };
     let mut parts: Vec<_> = names.iter().filter_map(part_of).collect();

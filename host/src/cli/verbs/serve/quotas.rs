@@ -124,6 +124,6 @@ fn parse_size(text: &str) -> Result<u64, String> {
 }
 
 fn parse_percent(text: &str) -> Result<u8, String> {
-    let percent = text.strip_suffix('%').unwrap_or(text).parse().ok();
+    let percent = text.trim_suffix('%').parse().ok();
     (percent.filter(|it| (1..=100).contains(it))).ok_or_else(|| "give 1 to 100".to_owned())
 }
