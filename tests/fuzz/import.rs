@@ -22,8 +22,8 @@ fn proglog(verb: &str, log: &Path, file: &Path, options: &[&str]) -> bool {
     return crate::cli::run_arguments(&arguments) == std::process::ExitCode::SUCCESS;
     #[cfg(not(fuzzing))]
     {
-        let examples = std::env::current_exe().unwrap().with_file_name("");
-        let mut program = proglog_harness::piped(examples.join("../proglog"));
+        let path = proglog_harness::profile_directory().join("proglog");
+        let mut program = proglog_harness::piped(path);
         let ended = program.args(arguments).output().unwrap().status;
         assert!(matches!(ended.code(), Some(0..=6)), "{ended}");
         ended.success()

@@ -48,12 +48,7 @@ pub fn durability_beyond_a_kill(rng: &mut Rng) -> &'static str {
 /// Builds the program with the profile and in the target directory of this test, and returns its path. Cargo does not
 /// build it by itself, because the program is in another package.
 fn build() -> PathBuf {
-    let test = env::current_exe().expect("the path of this test");
-    let directory = test
-        .ancestors()
-        .nth(2)
-        .expect("target/PROFILE/deps/TEST")
-        .to_owned();
+    let directory = proglog_harness::profile_directory();
     let target = directory.parent().expect("target/PROFILE");
     let profile = match directory.file_name().and_then(OsStr::to_str) {
         Some("debug") | None => "dev",

@@ -69,14 +69,12 @@ fn build() -> Result<()> {
     match modules.as_str() {
         "" => {
             watch(workspace);
-            fs::write(wasi, wasi_module(&compile(WASI, "guest")?)?.emit_wasm())?;
+            fs::write(wasi, wasi_module(&compile(WASI, "guest")?)?)?;
             browser_package(&compile(BROWSER, "guest")?, &browser)
         }
         "quick" => {
             watch(workspace);
-            let mut module = wasi_module(&compile(WASI, "guest-quick")?)?;
-            remove_clock(&mut module)?;
-            fs::write(wasi, module.emit_wasm())?;
+            fs::write(wasi, wasi_module(&compile(WASI, "guest-quick")?)?)?;
             no_browser_package(&browser)
         }
         "none" => {
@@ -133,8 +131,8 @@ fn require_targets() -> Result<()> {
 
 /// Returns cargo's target directory. The wasm modules are built there, so that debug and release builds share them.
 fn directory_of_all_builds(out: &Path) -> &Path {
-    // Cargo runs this build with `out` at `{target directory}/{profile}/build/{package}/out`.
-    let mut ancestors = out.ancestors().skip(2);
+    // Cargo runs this build with `out` at `{target directory}/{profile}/build/{package}/{hash}/out`.
+    let mut ancestors = out.ancestors().skip(3);
     let all = match ancestors.next() {
         Some(build) if build.ends_with("build") => ancestors.nth(1).unwrap_or(out),
         _ => out,
@@ -231,15 +229,16 @@ fn cargo_home() -> Option<PathBuf> {
         .or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cargo")))
 }
 
-fn wasi_module(path: &Path) -> Result<walrus::Module> {
+fn wasi_module(path: &Path) -> Result<Vec<u8>> {
     let mut module = walrus::Module::from_file(path)
         .with_context(|| format!("could not read {}", path.display()))?;
     rename_exports(&mut module);
-    Ok(module)
+    remove_clock(&mut module)?;
+    Ok(module.emit_wasm())
 }
 
-/// Replaces the `clock_time_get` import, which hosts do not provide, with a trap. Only dead code calls it, but a quick
-/// build does not eliminate that code.
+/// Replaces the `clock_time_get` import, which hosts do not provide, with a trap. Only dead code calls it, such as the
+/// C library's wait for a lock that another thread holds.
 fn remove_clock(module: &mut walrus::Module) -> Result<()> {
     if let Ok(clock) = module
         .imports

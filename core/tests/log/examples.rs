@@ -10,11 +10,11 @@ use std::{
 use tempfile::tempdir;
 
 /// Returns a command that runs an example. Cargo builds the examples when it builds all tests of the package, and puts
-/// them into a directory beside the tests.
+/// them into the profile's directory.
 fn example(name: &str) -> Command {
-    let mut path: PathBuf = env::current_exe().unwrap();
-    path.pop();
-    path.pop();
+    let test = env::current_exe().unwrap();
+    let profile = test.ancestors().find(|it| it.join(".cargo-lock").exists());
+    let mut path = PathBuf::from(profile.unwrap());
     path.extend(["examples", name]);
     let path = path.with_extension(env::consts::EXE_EXTENSION);
     assert!(

@@ -350,12 +350,10 @@ fn code_of(program: &str) -> Vec<String> {
     lines.filter(|line| !line.is_empty()).collect()
 }
 
-/// Returns a command that runs the example `name`. Cargo normally builds examples along with the tests, in a sibling
-/// directory. Builds the example if it is missing.
+/// Returns a command that runs the example `name`. Cargo normally builds examples along with the tests.
+/// Builds the example if it is missing.
 fn example_program(name: &str) -> Command {
-    let mut path = env::current_exe().unwrap();
-    path.pop();
-    path.pop();
+    let mut path = proglog_harness::profile_directory();
     path.extend(["examples", name]);
     if !path.exists() {
         let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());

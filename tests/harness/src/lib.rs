@@ -8,7 +8,9 @@ mod running;
 mod server;
 
 use std::{
+    env,
     io::{self, Write},
+    path::PathBuf,
     thread,
     time::{Duration, Instant},
 };
@@ -20,6 +22,14 @@ pub use self::{
 
 /// The longest wait for anything. The limit only keeps a failing test from hanging.
 const PATIENCE: Duration = Duration::from_secs(180);
+
+/// Returns the directory of this test's profile, such as `target/debug`, which has the program and the examples.
+#[must_use]
+pub fn profile_directory() -> PathBuf {
+    let test = env::current_exe().expect("the path of this test");
+    let found = test.ancestors().find(|it| it.join(".cargo-lock").exists());
+    found.expect("a test that cargo has built").to_owned()
+}
 
 /// Repeats `attempt` until it returns a value.
 #[track_caller]
