@@ -128,6 +128,7 @@ impl LockedLog<'_> {
     pub(crate) fn abandon(&mut self, error: &Error) -> bool {
         let is_open = self.writer.open.is_some() || self.writer.reading.is_some();
         if is_open {
+            tracing::warn!("{}: {error}", self.log.label);
             self.writer.fail(error);
             self.drop_engine();
             self.unpublish();
