@@ -234,6 +234,7 @@ fn wasi_module(path: &Path) -> Result<Vec<u8>> {
         .with_context(|| format!("could not read {}", path.display()))?;
     rename_exports(&mut module);
     remove_clock(&mut module)?;
+    remove_initializer(&mut module)?;
     Ok(module.emit_wasm())
 }
 
@@ -249,6 +250,17 @@ fn remove_clock(module: &mut walrus::Module) -> Result<()> {
         })?;
     }
     Ok(())
+}
+
+/// Removes the export `_initialize`, which hosts do not call. Fails if the module needs it.
+fn remove_initializer(module: &mut walrus::Module) -> Result<()> {
+    let constructors = module.funcs.by_name("__wasm_call_ctors");
+    let constructors = constructors.map(|it| module.funcs.get(it).kind.unwrap_local());
+    ensure!(
+        constructors.is_none_or(|it| it.size() == 0),
+        "the module has static constructors, which no host would run"
+    );
+    module.exports.remove("_initialize")
 }
 
 fn rename_exports(module: &mut walrus::Module) {

@@ -143,10 +143,6 @@ impl Guest {
             .get_memory(&mut store, "memory")
             .ok_or_else(|| Fault::Broken("it exports no memory".to_owned()))?;
         store.data_mut().memory = Some(memory);
-        // Initialize the module's C library, if the module exports `_initialize`.
-        if let Ok(initialize) = instance.get_typed_func::<(), ()>(&mut store, "_initialize") {
-            initialize.call(&mut store, ()).map_err(broken)?;
-        }
         drop(call);
         let exports = Exports::of(&instance, &mut store).map_err(broken)?;
         let mut guest = Self {
