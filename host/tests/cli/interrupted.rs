@@ -41,7 +41,7 @@ enum Stop {
 }
 
 /// Commands to interrupt. Each blocks: its input stays open, its output pipe is full, and HOST never answers.
-const COMMANDS: [(&str, Stop); 43] = [
+const COMMANDS: [(&str, Stop); 44] = [
     ("append small", Stop::Fails),
     ("append small lines --resume --acks", Stop::Fails),
     ("append small lines --follow", Stop::Ends),
@@ -60,6 +60,7 @@ const COMMANDS: [(&str, Stop); 43] = [
     ("repair small", Stop::Dies),
     ("truncate small --after 0", Stop::Dies),
     ("compact small", Stop::Dies),
+    ("compress small", Stop::Dies),
     ("redact small 0", Stop::Dies),
     ("snapshot small copy", Stop::Dies),
     ("restore small --dir restored", Stop::Dies),

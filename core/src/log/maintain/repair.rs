@@ -213,6 +213,7 @@ impl<B: Backend> Log<B> {
         if repairing.plan(&found)?.is_empty() && !is_torn && !has_unsealed {
             // No record is damaged. Still repair the indexes of sealed segments, because opening the log for writing
             // does not check them.
+            repairing.repair = Repair::default();
             repairing.each(&found.sealed, last, Repairing::repair_segment)?;
             backend.release();
             return Ok(repairing.repair);
