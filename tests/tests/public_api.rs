@@ -124,6 +124,7 @@ fn log_api(name: &str) -> BTreeSet<(String, String)> {
 fn public_api(name: &str) -> String {
     let json = documentation().join(name).with_extension("json");
     let api = public_api::Builder::from_rustdoc_json(json)
+        .include_function_parameter_names(true)
         .sorted(true)
         .omit_blanket_impls(true)
         .omit_auto_trait_impls(false)
