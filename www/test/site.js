@@ -63,6 +63,7 @@ export class Site {
 
   /**
    * Starts a site whose pages can be hidden, as in a user's browser. With {@link Site.start}, all pages stay visible.
+   * This needs Playwright 1.65: from 1.66 on, it emulates focus even with `noDefaults`.
    *
    * @param {string} profile the directory for the browser's profile
    * @param {import("node:http").Server} [server] by default a new one, and so a new origin with empty storage
