@@ -6,7 +6,7 @@
 import { readFile } from "node:fs/promises";
 import { createServer, request } from "node:http";
 import { dirname, extname, join, normalize } from "node:path";
-import { pipeline } from "node:stream";
+import { pipeline } from "node:stream/promises";
 import { fileURLToPath } from "node:url";
 
 import { TYPES } from "./static_demo.js";
@@ -52,7 +52,7 @@ const server = createServer(async (message, response) => {
   const sent = { ...headers, host: target.host, ...(headers.origin && { origin: target.origin }) };
   const passed = request(new URL(url ?? "/", target), { method, headers: sent }, (answer) => {
     response.writeHead(answer.statusCode ?? 502, answer.rawHeaders);
-    pipeline(answer, response, () => {});
+    pipeline(answer, response).catch(() => answer.destroy());
   });
   passed.on("error", () => {
     if (response.headersSent) return response.destroy();

@@ -6,7 +6,7 @@ import { once } from "node:events";
 import { mkdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
 import { createServer, request } from "node:http";
 import { join } from "node:path";
-import { pipeline } from "node:stream";
+import { pipeline } from "node:stream/promises";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
@@ -230,7 +230,7 @@ class App {
     if (url === "/main.tsx") return response.setHeader("content-type", "text/javascript").end(script);
     if (!url.startsWith("/api/")) return response.setHeader("content-type", "text/html").end(source("index.html"));
     if (!this.#backendUrl) return response.writeHead(502).end();
-    const passed = request(this.#backendUrl + url, { method, headers, agent: false }, (it) => pipeline(it, response.writeHead(it.statusCode ?? 502, it.headers), () => {}));
+    const passed = request(this.#backendUrl + url, { method, headers, agent: false }, (it) => pipeline(it, response.writeHead(it.statusCode ?? 502, it.headers)).catch(() => it.destroy()));
     return asked.pipe(passed).on("error", () => response.destroy());
   });
 

@@ -7,7 +7,7 @@ import { createServer, get, request } from "node:http";
 import { connect } from "node:http2";
 import { createRequire } from "node:module";
 import { join } from "node:path";
-import { pipeline } from "node:stream";
+import { pipeline } from "node:stream/promises";
 import { text } from "node:stream/consumers";
 import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -162,7 +162,7 @@ describe("live routes", { concurrency: 3, timeout: 180_000 }, () => {
           const { method, headers, url: path } = message;
           const passed = request(server.url, { method, headers, path }, (answer) => {
             response.writeHead(answer.statusCode ?? 502, answer.headers);
-            pipeline(answer, response, () => {});
+            pipeline(answer, response).catch(() => answer.destroy());
           });
           message.pipe(passed).on("error", () => response.destroy());
         })).listen(0, "127.0.0.1");

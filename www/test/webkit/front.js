@@ -4,7 +4,7 @@
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { createServer, request } from "node:http";
-import { pipeline } from "node:stream";
+import { pipeline } from "node:stream/promises";
 import { buffer } from "node:stream/consumers";
 
 /** @import { IncomingMessage, ServerResponse } from "node:http" */
@@ -46,7 +46,7 @@ function forward(message, response, site) {
     if (isWorker) delete answer.headers["content-length"];
     response.writeHead(answer.statusCode ?? 502, answer.headers).flushHeaders();
     if (isWorker) response.write(`import "${HANDLES_PATH}"; `);
-    pipeline(answer, response, () => {});
+    pipeline(answer, response).catch(() => answer.destroy());
   });
   forwarded.on("error", () => response.destroy());
   response.on("close", () => forwarded.destroy());
