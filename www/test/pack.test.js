@@ -225,13 +225,13 @@ test("what the manual shows can be done, and is as large as it says", async () =
     await server.stop();
   }
 
-  const rows = [...BUNDLERS.matchAll(/^\| `(dist\/[^`]+)`[^|]*\| (\d+) KB \| (\d+) KB \|$/gm)];
+  const rows = [...BUNDLERS.matchAll(/^\| `(dist\/[^`]+)`[^|]*\| ([\d,]+) KB \| (\d+) KB \|$/gm)];
   assert.equal(rows.length, 4);
   for (const [, file = "", ...told] of rows) {
     const bytes = readFileSync(join(installed, "node_modules/proglog", file));
     const sizes = [bytes.length, gzipSync(bytes, { level: 9 }).length].map((size) => Math.round(size / 1000));
     sizes.forEach((size, n) => {
-      const isNear = Math.abs(size - Number(told[n])) <= size / 10;
+      const isNear = Math.abs(size - Number(told[n]?.replace(",", ""))) <= size / 10;
       assert.ok(isNear, `${file} has ${sizes.join(" KB, gzipped ")} KB: say so in www/docs/bundlers.md`);
     });
   }
