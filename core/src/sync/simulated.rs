@@ -46,7 +46,7 @@ pub(crate) fn advance_clock(by: Duration) {
 
 /// The time since the execution began. It depends only on the schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Instant(Duration);
+pub struct Instant(Duration);
 
 impl Instant {
     pub(crate) fn now() -> Self {
@@ -85,7 +85,7 @@ impl Sub for Instant {
 
 /// A condition variable whose waits can time out.
 #[derive(Debug, Default)]
-pub(crate) struct Condvar(Arc<shuttle::sync::Condvar>);
+pub struct Condvar(Arc<shuttle::sync::Condvar>);
 
 impl Condvar {
     pub(crate) fn new() -> Self {
