@@ -270,3 +270,11 @@ impl From<Box<Failure>> for Error {
         }
     }
 }
+
+/// Replaces the C library's function, which it calls only if it runs out of memory. That one imports `exit-with-code`,
+/// which hosts of WASI before 0.2.12 lack.
+#[expect(unsafe_code, reason = "replaces a function of the C library")]
+#[unsafe(no_mangle)]
+extern "C" fn _Exit(_code: i32) -> ! {
+    std::process::abort()
+}
