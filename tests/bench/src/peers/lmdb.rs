@@ -1,4 +1,4 @@
-//! LMDB, used through heed 0.22: a memory-mapped B+ tree without checksums. The keys are the records' numbers.
+//! LMDB, used through heed: a memory-mapped B+ tree without checksums. The keys are the records' numbers.
 
 use std::{
     ops::Range,
@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use heed::{
-    Database, Env, EnvFlags, EnvOpenOptions, PutFlags, WithoutTls,
+    CommitOrAbort, Database, Env, EnvFlags, EnvOpenOptions, PutFlags, WithoutTls,
     byteorder::BigEndian,
     types::{Bytes, U64},
 };
@@ -42,7 +42,7 @@ pub const KIND_HELD: Kind = Kind {
 
 struct Peer {
     env: Env<WithoutTls>,
-    database: Database<U64<BigEndian>, Bytes>,
+    database: Database<'static, U64<BigEndian>, Bytes>,
     next: Mutex<u64>,
     hold: bool,
 }
@@ -56,9 +56,11 @@ fn open(setup: &Setup, hold: bool) -> Result<Box<dyn Subject>> {
     }
     // SAFETY: nothing else uses the directory.
     let env = unsafe { options.open(&setup.directory)? };
-    let mut transaction = env.write_txn()?;
-    let database = env.create_database(&mut transaction, None)?;
-    transaction.commit()?;
+    let created = env.create_databases_and_commit(env.write_txn()?, |opener, transaction| {
+        let database = opener.create_database(transaction, None);
+        database.map(CommitOrAbort::<_, ()>::Commit)
+    });
+    let database = created?.unwrap_commit();
     Ok(Box::new(Peer {
         env,
         database,

@@ -1,4 +1,4 @@
-//! SQLite in WAL mode, as bundled with rusqlite 0.43. The records are blobs in a table, by number. Pages have no
+//! SQLite in WAL mode, as bundled with rusqlite. The records are blobs in a table, by number. Pages have no
 //! checksums.
 
 use std::{
