@@ -1,6 +1,6 @@
 //! Creates, opens, recovers and truncates segments.
 
-use std::{io, sync::Arc};
+use std::io;
 
 use super::{
     Segment, SegmentFiles,
@@ -675,9 +675,8 @@ impl<B: Backend> Segment<B> {
             Err(e) if e.is_not_found() => None,
             Err(e) => return Err(e),
         };
-        let contents = Self::open_store(backend, base, access)?;
-        if let Contents::Store(compressed) = &contents {
-            let entries = Contents::Index(Arc::clone(compressed));
+        let mut contents = Self::open_store(backend, base, access)?;
+        if let Some(entries) = contents.index() {
             index = Some(Index::of(
                 entries,
                 index_name(base),

@@ -1,6 +1,6 @@
 //! A store or an index as the rest of the log sees it: plain, whether or not its segment is compressed.
 
-use std::{io, ops::Range, sync::Arc};
+use std::{io, ops::Range, panic::UnwindSafe, sync::Arc};
 
 use super::{BackendFile, PendingComparison, Tail, Views, compressed::Compressed};
 use crate::format::ENTRY_BYTES;
@@ -13,6 +13,15 @@ pub(crate) enum Contents<F> {
     Index(Arc<Compressed<F>>),
 }
 
+// The public `Store` and `Index` ask no more of their file than these bounds. The `Arc` would ask for both at once.
+// SAFETY: only a segment's own store and index share the `Arc`, and they go to another thread only together.
+#[expect(unsafe_code, reason = "keeps the bounds of public types")]
+unsafe impl<F: Send> Send for Contents<F> where Compressed<F>: Send {}
+// SAFETY: a shared reference can neither clone nor drop the `Arc`.
+#[expect(unsafe_code, reason = "keeps the bounds of public types")]
+unsafe impl<F: Sync> Sync for Contents<F> where Compressed<F>: Sync {}
+impl<F: UnwindSafe> UnwindSafe for Contents<F> {}
+
 impl<F> From<F> for Contents<F> {
     fn from(file: F) -> Self {
         Self::Plain(file)
@@ -24,6 +33,14 @@ impl<F: BackendFile> Contents<F> {
         match self {
             Self::Plain(_) => None,
             Self::Store(segment) | Self::Index(segment) => Some(segment),
+        }
+    }
+
+    /// Returns the index of a compressed store. Keep both in one segment, and on one thread until then.
+    pub(crate) fn index(&mut self) -> Option<Self> {
+        match self {
+            Self::Store(segment) => Some(Self::Index(Arc::clone(segment))),
+            _ => None,
         }
     }
 
