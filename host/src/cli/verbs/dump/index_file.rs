@@ -103,8 +103,9 @@ impl IndexFile {
     fn read(&self, position: u64, bytes_max: u64) -> Result<Vec<u8>, Failure> {
         let read = match (&self.compressed, &self.file) {
             (Some(compressed), _) => {
-                let mut entry = [0; 12].to_vec();
-                compressed.read_index(&mut entry, position).map(|_| entry)
+                let mut entries = Vec::from_iter((0..bytes_max).map(|_| 0));
+                let read = compressed.read_index(&mut entries, position);
+                read.map(|bytes| entries[..bytes].to_vec())
             }
             (None, Some(file)) => read_at(file, position, bytes_max),
             (None, None) => Ok(Vec::new()),
