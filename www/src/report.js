@@ -12,8 +12,8 @@ import { camelCase } from "./error.js";
  * @property {number} records number of intact records
  * @property {number} uncheckedRecords number of intact records without a checksum. Only the original Go proglog writes
  *   such records
- * @property {"sound" | "unfinished" | "missing" | "disagrees" | "needed"} index the state of the index file. Unless it is "needed" by a damaged compressed store, it can be
- *   rebuilt from the store, so a bad index loses no records
+ * @property {"sound" | "unfinished" | "missing" | "disagrees" | "needed"} index the state of the index file. A bad index
+ *   loses no records, because it can be rebuilt from the store. "needed" means that a damaged compressed store depends on it
  * @property {TornTail | null} tornTail an unfinished end of the store, left by an unclean stop. None of its records was
  *   acknowledged
  * @property {Damage[]} damage

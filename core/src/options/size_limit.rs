@@ -110,7 +110,7 @@ impl SizeLimit {
     }
 }
 
-/// What [`Retention::bytes_max`](Retention::bytes_max()) limits.
+/// The files that count towards [`Retention::bytes_max`](Retention::bytes_max()).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(
     not(feature = "internals"),

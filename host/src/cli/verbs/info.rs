@@ -77,7 +77,7 @@ struct Summary<'a> {
 #[derive(Serialize)]
 struct Compression {
     segments: u64,
-    /// What all stores take on the disk, the plain ones too.
+    /// The size of all stores on the disk, compressed or not.
     store_bytes: u64,
 }
 

@@ -1,7 +1,7 @@
 //! Compresses sealed segments, the newest first, so that a size limit does not remove them right afterwards.
 //!
 //! The work is done in short steps, which a thread or a wasm module's host takes. No lock is held in between, and any
-//! other rewrite discards the unfinished files. So nothing waits for a compression.
+//! other rewrite discards the unfinished files. So a compaction or a redaction waits for at most one step.
 
 use std::sync::{Arc, TryLockError, Weak};
 
@@ -22,7 +22,7 @@ use crate::{
 /// After this many steps, about a segment of the default size, a caller that has other work ends with the current segment.
 const STEPS_AT_A_TIME: usize = 1024;
 
-/// What is remembered from one step to the next. Changed only under the rewriter's lock.
+/// The state of the compression between its steps. Changed only under the rewriter's lock.
 pub(super) struct Progress<B: Backend> {
     running: Option<Running<B>>,
     /// The search for the next segment goes on below this offset.
