@@ -1,25 +1,23 @@
-//! Handles each record at least once, and continues at a saved offset in the next run.
+//! Handles each record at least once, and continues after its last commit in the next run.
 
-use std::{fs, time::Duration};
+use proglog::{Error, Log, Next, Options, Result};
 
-use proglog::{Error, Log, Next, Offset, Options};
-
-fn main() -> Result<(), Box<dyn std::error::Error>> {
+fn main() -> Result<()> {
     let log = Log::open("orders", Options::new())?;
     log.append("paid")?;
 
-    let saved = fs::read_to_string("orders.offset").unwrap_or_default();
-    let from = Offset(saved.parse().unwrap_or(0));
-    let mut orders = log.subscribe(from); // the stored records, then new ones
+    let mut uploader = log.consumer("uploader")?; // begins after its last commit, or at the oldest record
     loop {
-        match orders.next_timeout(Duration::from_millis(100)) {
-            Ok(Next::Record(record)) => println!("handling {record:?}"),
+        match uploader.try_next() {
+            Ok(Next::Record(record)) => println!("uploading {record:?}"),
             Ok(Next::NotYet | Next::Ended) => break,
-            Err(Error::OffsetOutOfRange { lowest, .. }) => orders.seek(lowest), // retention removed them
-            Err(Error::Truncated { next, .. }) => orders.seek(next), // first undo the records from `next` on
-            Err(error) => return Err(error.into()),
+            Err(Error::Truncated { next, .. }) => println!("undoing the records from {next} on"),
+            Err(Error::OffsetOutOfRange { lowest, .. }) => {
+                println!("missed records below {lowest}")
+            }
+            Err(error) => return Err(error),
         }
-        fs::write("orders.offset", orders.offset().to_string())?;
+        uploader.commit()?; // durable when it returns
     }
-    Ok(log.close()?)
+    log.close()
 }

@@ -42,7 +42,8 @@ pub enum Error {
         next: Offset,
     },
 
-    /// The log was truncated below the next offset of a [`Subscription`](crate::Subscription) or a
+    /// The log was truncated below the next offset of a [`Subscription`](crate::Subscription), a
+    /// [`Consumer`](crate::Consumer) or a
     /// [`Scan`](crate::Scan), so new records reuse offsets that it has already passed.
     #[error(
         "the log was truncated to offset {next} before record {offset} was read; continue from {next}"
@@ -97,6 +98,13 @@ pub enum Error {
     Locked {
         /// The log's directory.
         directory: String,
+    },
+
+    /// The log has a [`Consumer`](crate::Consumer) with this name, which was not dropped yet.
+    #[error("the consumer \"{name}\" is in use; drop it first, or give another name")]
+    ConsumerInUse {
+        /// The consumer's name.
+        name: String,
     },
 
     /// The log is a stream of a server whose journal may hold the log's newest records.
@@ -204,7 +212,9 @@ impl From<Error> for io::Error {
                 io::ErrorKind::NotFound
             }
             Error::Corrupt { .. } => io::ErrorKind::InvalidData,
-            Error::Locked { .. } | Error::Journaled { .. } => io::ErrorKind::ResourceBusy,
+            Error::Locked { .. } | Error::Journaled { .. } | Error::ConsumerInUse { .. } => {
+                io::ErrorKind::ResourceBusy
+            }
             Error::ReadOnly => io::ErrorKind::PermissionDenied,
             Error::InvalidArgument(_) | Error::TooLarge { .. } => io::ErrorKind::InvalidInput,
             _ => io::ErrorKind::Other,

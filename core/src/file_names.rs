@@ -1,4 +1,4 @@
-//! The names of a segment's files, of their temporary copies, and of the file that marks a newer format.
+//! The names of a log's files, and of their temporary copies.
 
 use std::io;
 
@@ -14,6 +14,12 @@ pub const FORMAT_FILE: &str = "proglog.format";
 pub(crate) const FORMAT_COPY: &str = "proglog.format.cut";
 /// The content of the [`FORMAT_FILE`] of a log that may have compressed segments.
 pub const COMPRESSED_FORMAT: &[u8] = b"compressed segments\n";
+/// The file with the cursors of the named consumers.
+pub(crate) const CONSUMERS_FILE: &str = "proglog.consumers";
+/// The file with the cursor of shipping. That consumer has the file's name.
+pub(crate) const OUTBOX_FILE: &str = "proglog.outbox";
+/// The files that hold cursors.
+pub const CURSOR_FILES: [&str; 2] = [CONSUMERS_FILE, OUTBOX_FILE];
 /// The first bytes of a compressed store. No frame has this length.
 pub(crate) const STORE_MAGIC: [u8; 8] = *b"proglog\x03";
 
@@ -100,6 +106,11 @@ pub(crate) const CUT_SUFFIX: &str = ".cut";
 /// If `name` is the temporary copy (`*.cut`) made by a truncation, returns the name of the original file.
 pub(crate) fn cut_name(name: &str) -> Option<&str> {
     segment_file_before(name, CUT_SUFFIX)
+}
+
+/// Returns whether `name` is the temporary copy of one of the [`CURSOR_FILES`].
+pub(crate) fn is_cursor_copy(name: &str) -> bool {
+    (name.strip_suffix(CUT_SUFFIX)).is_some_and(|it| CURSOR_FILES.contains(&it))
 }
 
 /// Whether the storage may have Windows' rules. A browser's never has, so its module can leave out the code.

@@ -30,9 +30,10 @@
 //! | [`Record`] | A record that was read. |
 //! | [`Offset`] | The number of a record. |
 //! | [`Durability`] | Chooses whether an append survives a kill or a power cut. |
-//! | [`Retention`] | Limits a log's size or the age of its records. |
+//! | [`Retention`] | Limits a log's size or the age of its records, or makes it a queue. |
 //! | [`Scan`] | Iterates over existing records. |
 //! | [`Subscription`] | Iterates over existing records, and then waits for new ones. |
+//! | [`Consumer`] | A subscription that continues after its last commit when the program runs again. |
 //! | [`Error`] | Says why a call failed. |
 //!
 //! Types that fewer programs need are in [modules](#modules), such as [`storage`] for keeping a log in memory.
@@ -178,10 +179,10 @@ pub mod embed {
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     pub use crate::storage::fs::JournalOwner;
     pub use crate::{
-        file_names::{COMPRESSED_FORMAT, may_be_index, may_be_store},
+        file_names::{COMPRESSED_FORMAT, CURSOR_FILES, may_be_index, may_be_store},
         log::{
-            AgeClock, CommitBatching, ExternalSync, HistorySource, LastBatches, ReadHistory,
-            ScanTruncation, Sequencer,
+            AgeClock, Claims, CommitBatching, ExternalSync, HistorySource, LastBatches, Progress,
+            ReadHistory, ScanTruncation, Sequencer, offset_after_removal,
         },
         segment::{Extension, LogEnd},
         storage::compressed::Compressed,
@@ -202,9 +203,9 @@ pub use gap::{Gap, GapCause};
 pub use index::Index;
 #[cfg(not(target_family = "wasm"))]
 pub use log::Appending;
+pub use log::{Consumer, Log, Next, Position, Scan, Subscription};
 #[cfg(feature = "stream")]
-pub use log::SubscriptionStream;
-pub use log::{Log, Next, Scan, Subscription};
+pub use log::{ConsumerStream, SubscriptionStream};
 pub use offset::Offset;
 pub use options::{AppendOptions, Clock, Durability, Options, Retention, Verify};
 pub use segment::{Drafts, Segment};

@@ -12,6 +12,9 @@ mod read;
 mod scan;
 mod subscribe;
 
+mod consume;
+mod position;
+
 #[cfg(not(target_family = "wasm"))]
 mod awaited;
 mod inspect;
@@ -40,8 +43,6 @@ mod shared;
 use std::sync::Arc;
 
 use self::shared::Shared;
-#[cfg(feature = "stream")]
-pub use self::subscribe::SubscriptionStream;
 #[cfg(not(target_family = "wasm"))]
 pub use self::{
     awaited::Appending,
@@ -57,16 +58,21 @@ pub use self::{
         },
     },
 };
+#[cfg(feature = "stream")]
+pub use self::{consume::ConsumerStream, subscribe::SubscriptionStream};
 pub use self::{
+    consume::{Consumer, offset_after_removal},
     history::{HistorySource, ReadHistory, ScanTruncation},
     maintain::{
         Compacted, CompactedSegment, Compaction, Kept, LeftAlone, LeftAloneReason, Lost, Repair,
         SetAside, SetAsideReason,
     },
+    position::Position,
     scan::Scan,
     shared::{
         age_clock::AgeClock,
         commit::{CommitBatching, ExternalSync},
+        consumers::{Claims, Progress},
         producer_table::{LastBatches, Sequencer},
     },
     subscribe::{Next, Subscription},

@@ -383,6 +383,8 @@ pub struct Retention {
     pub bytes_max: Option<u64>,
     /// See [`Retention::age_max`](Self::age_max()).
     pub age_max: Option<Duration>,
+    /// See [`Retention::remove_consumed`](Self::remove_consumed()).
+    pub remove_consumed: bool,
     #[serde(skip)]
     pub(crate) size_rule: SizeRule,
 }
@@ -436,6 +438,20 @@ impl Retention {
         self
     }
 
+    /// Makes the log a queue, which removes the segments that all its [consumers](crate::Log::consumer) have committed.
+    /// A log without consumers removes nothing for this setting. Create all consumers before the first one commits,
+    /// because a new one begins at the oldest record that is left.
+    ///
+    /// A commit removes full segments. The active one goes when all its records are committed and the log enforces its
+    /// retention, or the disk is nearly full. On a small disk, a queue begins its segments early.
+    ///
+    /// The limits of size and age still apply. A consumer learns if they have removed records that it had not read.
+    #[must_use]
+    pub fn remove_consumed(mut self, removes: bool) -> Self {
+        self.remove_consumed = removes;
+        self
+    }
+
     /// Makes the size limit count only the stores, as a server's limits do.
     #[cfg(feature = "internals")]
     #[doc(hidden)]
@@ -454,7 +470,7 @@ impl Retention {
     }
 
     pub(crate) fn is_unlimited(&self) -> bool {
-        self.bytes_max.is_none() && self.age_max.is_none()
+        self.bytes_max.is_none() && self.age_max.is_none() && !self.remove_consumed
     }
 }
 

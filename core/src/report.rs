@@ -281,6 +281,18 @@ impl SegmentSummary {
     }
 }
 
+/// How far a [consumer](crate::Log::consumer) has come.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ConsumerSummary {
+    /// The consumer's name.
+    pub name: String,
+    /// The offset after the last record that it has committed, or that of a truncation below this.
+    pub offset: Offset,
+    /// How many offsets the log has from there on, including those of [gaps](Gap).
+    pub lag: u64,
+}
+
 /// The place of a record in the files of its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Location {

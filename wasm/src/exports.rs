@@ -253,6 +253,42 @@ extern "C" fn proglog_apply_gaps(handle: i32, ptr: i32, len: i32) -> i64 {
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn proglog_open_consumer(handle: i32, name_ptr: i32, name_len: i32) -> i64 {
+    packed(|session| session.open_consumer(handle, buffer(name_ptr, name_len)))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_commit(
+    handle: i32,
+    name_ptr: i32,
+    name_len: i32,
+    next: i64,
+    passed: i64,
+) -> i32 {
+    status(|session| session.commit(handle, buffer(name_ptr, name_len), next, passed))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_sync_commits(handle: i32) -> i32 {
+    status(|session| session.sync_commits(handle))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_consumers(handle: i32) -> i64 {
+    packed(|session| session.consumers(handle))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_remove_consumer(handle: i32, name_ptr: i32, name_len: i32) -> i32 {
+    number(|session| session.remove_consumer(handle, buffer(name_ptr, name_len)))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_check_position(handle: i32, offset: i64, checksum: i64) -> i32 {
+    status(|session| session.check_position(handle, offset, checksum))
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn proglog_sync(handle: i32) -> i32 {
     status(|session| session.sync(handle))
 }

@@ -1,5 +1,6 @@
 //! The layer between the module's exports and the log: handles, buffers, results and errors.
 
+mod consumers;
 mod host_sync;
 mod native_host;
 mod retention;
@@ -788,10 +789,11 @@ fn options_of(flags: i32, numbers: [i64; 4]) -> Result<(Options, bool), Box<Fail
     let Flags {
         read_only,
         durability,
-    } = Flags::decode(flags & !Flags::LIMITS & !Flags::COMPRESS)
+    } = Flags::decode(flags & !(Flags::LIMITS | Flags::COMPRESS | Flags::QUEUE))
         .ok_or_else(|| invalid(format_args!("flags {flags:#x} have unknown bits")))?;
     let mut options = Options::new().durability(durability).clock(Clock::NONE);
     options = options.compress_on_request(flags & Flags::COMPRESS != 0);
+    options.retention.remove_consumed = flags & Flags::QUEUE != 0;
     Flags::apply_limits(flags, &mut options);
     if let Some(bytes) = set("segment_bytes_max", segment_bytes_max)? {
         options = options.segment_bytes_max(bytes);

@@ -13,6 +13,8 @@ pub(super) mod awaited;
 pub(super) mod background;
 pub(super) mod chunk;
 pub(super) mod commit;
+pub(super) mod consumers;
+mod cursor;
 pub(super) mod directory;
 #[cfg_attr(
     target_os = "unknown",
@@ -53,6 +55,7 @@ use self::space::DiskSpace;
 use self::{
     appender::Appender,
     commit::{GroupCommit, Leader},
+    consumers::Consumers,
     directory::Directory,
     outbox::Outbox,
     producers::Producers,
@@ -70,7 +73,7 @@ use self::{
 use crate::{
     Error, Offset, Options, Result,
     error::BoxedError,
-    file_names::{FORMAT_FILE, is_snapshot},
+    file_names::{CURSOR_FILES, CUT_SUFFIX, FORMAT_FILE, is_snapshot},
     report::Report,
     segment::remove_files,
     storage::{Backend, list_log},
@@ -97,6 +100,7 @@ pub(super) struct Shared<B: Backend> {
     pub(super) reader: Arc<Reader<B>>,
     pub(super) commit: Arc<GroupCommit<B>>,
     pub(super) writer: Arc<Writer<B>>,
+    pub(super) consumers: Arc<Consumers<B>>,
     pub(super) outbox: Arc<Outbox<B>>,
     pub(super) segments: Arc<Segments<B>>,
     /// Dropped after all files, because Windows can remove the directory only then.
@@ -133,24 +137,24 @@ impl<B: Backend> Shared<B> {
         ));
         let segments = Arc::new(Segments::new(list, &directory));
         let outbox = Arc::new(Outbox::new(&segments));
+        let consumers = Arc::new(Consumers::new(&outbox, &segments));
         let writer = Arc::new(Writer::new(opened.active, &segments));
         let commit = Arc::new(GroupCommit::new(opened.durable, &writer));
         let reader = Arc::new(Reader::new(&commit));
-        let truncator = Arc::new(Truncator::new(&commit, &outbox, opened.has_kept_files));
+        let truncator = Arc::new(Truncator::new(&commit, &consumers, opened.has_kept_files));
         let producers = Arc::new(Producers::new(&reader, &writer));
         let retainer = Arc::new(Retainer::new(&truncator, &reader));
         let rewriter = Arc::new(Rewriter::new(&truncator, &outbox));
         let scheduler = Arc::new(Scheduler::new(&retainer, &rewriter, &commit));
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-        let space = Arc::new(DiskSpace::new(&scheduler, &truncator, &outbox));
+        let space = Arc::new(DiskSpace::new(&scheduler, &truncator, &consumers));
         if read_only {
             reader.load_durable_offset()?;
         } else {
             writer.restore_timestamp(&mut writer.lock_unchecked())?;
             retainer.start_age_clock();
-            #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-            if opened.is_shipped {
-                outbox.load()?;
+            if opened.has_cursors {
+                consumers.load()?;
             }
         }
         Ok(Arc::new(Self {
@@ -176,6 +180,7 @@ impl<B: Backend> Shared<B> {
             reader,
             commit,
             writer,
+            consumers,
             outbox,
             segments,
             directory,
@@ -290,7 +295,7 @@ impl<B: Backend> Shared<B> {
     }
 }
 
-/// Removes the files of the segments with these base offsets and of the outbox, and then the directory if it is empty.
+/// Removes the files of the segments with these base offsets and of the consumers, and then the directory if it is empty.
 pub(super) fn remove_log(backend: &impl Backend, bases: &[Offset]) -> Result<(), BoxedError> {
     let names = list_log(backend).unwrap_or_default();
     if is_snapshot(&names) {
@@ -298,8 +303,8 @@ pub(super) fn remove_log(backend: &impl Backend, bases: &[Offset]) -> Result<(),
     }
     crate::segment::require_unheld(backend, bases)?;
     remove_files(backend, bases.iter().rev().copied())?;
-    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-    for name in [outbox::OUTBOX_COPY, outbox::OUTBOX_FILE] {
+    for name in CURSOR_FILES {
+        crate::segment::remove_file(backend, &format!("{name}{CUT_SUFFIX}"))?;
         crate::segment::remove_file(backend, name)?;
     }
     if names.iter().any(|name| name == FORMAT_FILE) {

@@ -25,8 +25,9 @@ impl<B: Backend> Log<B> {
     /// server.
     ///
     /// The call first syncs this log, and ends when it has delivered the records that were appended before it. It
-    /// keeps a durable cursor in the log's directory, and removes the full segments that lie below the cursor. A log
-    /// has one cursor, so it serves one destination. Other threads can append meanwhile.
+    /// reads as the [consumer](Log::consumers) `proglog.outbox`, so a log serves one destination. It removes the full
+    /// segments that it has delivered, once the log's other consumers have committed them too. Other threads can append
+    /// meanwhile.
     ///
     /// No [`Shipment`] begins after the log was closed, or with a record that was removed. Neither a close nor a removal
     /// waits for the shipment under way. When disk space runs out, delivered records are removed even if their segment
@@ -150,7 +151,7 @@ impl<B: Backend> Log<B> {
     pub fn undelivered(&self) -> Result<u64> {
         self.shared.status.check_owner()?;
         let lowest = self.lowest_offset();
-        let cursor = self.shared.outbox.cursor()?.unwrap_or(lowest);
+        let cursor = self.shared.outbox.cursor()?.map_or(lowest, |it| it.offset);
         Ok(self.next_offset().0.saturating_sub(cursor.max(lowest).0))
     }
 }
@@ -191,7 +192,7 @@ impl<'a, B: Backend> Shipping<'a, B> {
                 let _ = shared
                     .space
                     .seal_to_free_space()
-                    .and(shared.space.remove_delivered(true));
+                    .and(shared.space.remove_consumed(true));
                 // Keep appends from probing the disk, which takes the margin for a moment.
                 let _writer = shared.writer.lock()?;
                 shared.outbox.update(|_| ())?;
@@ -309,7 +310,7 @@ impl<'a, B: Backend> Shipping<'a, B> {
     /// Makes the cursor durable, and removes delivered records.
     fn store(&self) -> Result<()> {
         self.log.shared.outbox.update(|_| ())?;
-        Ok(self.log.shared.space.trim_delivered()?)
+        Ok(self.log.shared.space.trim_consumed()?)
     }
 
     /// Moves the cursor back as far as possible. Returns the error that reports it, even if the cursor cannot be stored.
@@ -324,7 +325,7 @@ impl<'a, B: Backend> Shipping<'a, B> {
 
     /// Returns the number of delivered records.
     fn end(self) -> Result<u64> {
-        self.log.shared.space.trim_delivered()?;
+        self.log.shared.space.trim_consumed()?;
         Ok(self.records)
     }
 }

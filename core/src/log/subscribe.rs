@@ -216,6 +216,15 @@ impl<B: Backend> Subscription<B> {
         self.has_failed_start = self.note_start().is_err();
     }
 
+    pub(super) fn shared(&self) -> &Shared<B> {
+        &self.shared
+    }
+
+    /// Returns the truncation that is reported next, if it lies below the subscription's offset.
+    pub(super) fn truncation(&self) -> &Truncation {
+        &self.truncation
+    }
+
     /// Checks that the log has the offsets below the next one, which count as passed, and remembers their records.
     fn note_start(&mut self) -> Result<(), BoxedError> {
         let shared = &*self.shared;

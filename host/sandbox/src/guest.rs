@@ -6,6 +6,7 @@ mod append;
 #[cfg(feature = "test-guests")]
 mod call_counts;
 mod calls;
+mod consumers;
 mod fault;
 pub(crate) mod group_commit;
 mod history;
@@ -75,6 +76,8 @@ pub(crate) struct Guest {
     /// truncation.
     pub(crate) appended_end: Offset,
     commit: Arc<GroupCommit>,
+    /// The syncs of the consumers' commits.
+    consumer_syncs: Arc<GroupCommit>,
     /// The sync for which the latest synced append waits. Readers must not see its records before that.
     hidden_until: Option<Ticket>,
     /// Identifies this guest. Unfinished work holds a clone, so that a replacement guest cannot continue the work.
@@ -161,6 +164,7 @@ impl Guest {
             buffered_end: Offset(0),
             appended_end: Offset(0),
             commit: Arc::default(),
+            consumer_syncs: Arc::default(),
             hidden_until: None,
             identity: Arc::default(),
             number: history::next_guest_number(),
@@ -199,7 +203,8 @@ impl Guest {
             len,
             flags.encode()
                 | Flags::limits(options)
-                | (Flags::COMPRESS * i32::from(options.compress)),
+                | (Flags::COMPRESS * i32::from(options.compress))
+                | (Flags::QUEUE * i32::from(options.retention.remove_consumed)),
             limit(options.segment_bytes_max),
             limit(options.index_bytes_max),
             limit(options.record_bytes_max),

@@ -5,6 +5,7 @@
 mod append;
 mod background;
 mod closing;
+mod consumer;
 pub(crate) mod cursor;
 mod descriptors;
 mod long_work;
@@ -29,7 +30,7 @@ use std::{
 
 use proglog::{
     Error, Offset, Options, Result,
-    embed::{AppendQueue, Postponed, Subscribers, system::OwningProcess, wait_for_journal},
+    embed::{AppendQueue, Claims, Postponed, Subscribers, system::OwningProcess, wait_for_journal},
     storage::FsBackend,
 };
 use proglog_engine::{ErrorKind, Mode, lock};
@@ -64,6 +65,8 @@ pub(crate) struct Runner {
     pub(crate) awaited: AppendQueue<PendingAppend>,
     /// Their wakers are user code, so wake them without a lock, or hold a [`Postponed`] guard.
     pub(crate) subscribers: Arc<Subscribers>,
+    /// The names of the consumers that are in use.
+    claims: Claims,
     store_reader: StoreReader,
     /// See [`Runner::version`].
     removals: Arc<AtomicU64>,
@@ -115,6 +118,7 @@ impl Runner {
             process: OwningProcess::default(),
             awaited: AppendQueue::default(),
             subscribers: Arc::default(),
+            claims: Claims::default(),
             store_reader: StoreReader::default(),
             removals,
             total_memory_bytes: Arc::default(),

@@ -1,7 +1,7 @@
 //! The API of [`proglog`], with a [`Log`] that runs in the sandbox.
 //!
-//! To move a program into the sandbox, import from this module instead of `proglog`. It has its own [`Log`], [`Scan`]
-//! and [`Subscription`], and re-exports everything else.
+//! To move a program into the sandbox, import from this module instead of `proglog`. It has its own [`Log`], [`Scan`],
+//! [`Subscription`] and [`Consumer`], and re-exports everything else.
 //!
 //! ```
 //! # let directory = tempfile::tempdir()?;
@@ -18,6 +18,7 @@
 //! The manual's page "Run a log in wasmtime" lists the differences that remain.
 
 mod append;
+mod consumer;
 mod engine;
 mod maintenance;
 mod open;
@@ -36,9 +37,9 @@ use std::{
 #[doc(no_inline)]
 pub use proglog::*;
 
+pub use self::{consumer::Consumer, scan::Scan, subscription::Subscription};
 #[cfg(feature = "stream")]
-pub use self::subscription::SubscriptionStream;
-pub use self::{scan::Scan, subscription::Subscription};
+pub use self::{consumer::ConsumerStream, subscription::SubscriptionStream};
 pub use crate::guest::Limits;
 use crate::runner::Runner;
 

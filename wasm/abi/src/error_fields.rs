@@ -75,6 +75,7 @@ error_fields! {
     Poisoned { cause: String },
     Locked { directory: String },
     Journaled { directory: String },
+    ConsumerInUse { name: String },
     Conflict { expected: Offset, next_offset: Offset },
     SequenceConflict { sequence: u64, last_sequence: u64, last_offset: Offset },
 }

@@ -26,6 +26,9 @@ pub const BUFFER_BYTES_MAX: u32 = 1 << 30;
 /// Maximum memory that `compact` uses for keys, in bytes: a quarter of the 4 GiB address space.
 pub const COMPACT_MEMORY_BYTES_MAX: u64 = 1 << 30;
 
+/// Added to the argument `how` of `limit_disk`, it also removes what all consumers have committed.
+pub const REMOVE_CONSUMED: i32 = 4;
+
 /// The reason why a call failed, returned as a negative number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i32)]
@@ -90,7 +93,9 @@ impl Status {
             Error::Corrupt { .. } => Self::Corrupt,
             Error::Gap { .. } | Error::DestinationLost { .. } => Self::Gap,
             Error::Poisoned { .. } => Self::Poisoned,
-            Error::Locked { .. } | Error::Journaled { .. } => Self::Locked,
+            Error::Locked { .. } | Error::Journaled { .. } | Error::ConsumerInUse { .. } => {
+                Self::Locked
+            }
             Error::ReadOnly => Self::ReadOnly,
             Error::Closed => Self::Closed,
             Error::TooLarge { .. } => Self::TooLarge,
@@ -304,7 +309,7 @@ impl Span {
 }
 
 /// The flags of `open`. Bit 0 is read-only. Bits 1 and 2 are the durability: 0 is synced, 1 written, 2 buffered. Bit 3
-/// is [`Flags::COMPRESS`], and bits 8 to 30 are [limits](Flags::limits), which `encode` and `decode` do not handle. All
+/// is [`Flags::COMPRESS`], bit 4 [`Flags::QUEUE`], and bits 8 to 30 are [limits](Flags::limits), which `encode` and `decode` do not handle. All
 /// other bits must be 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flags {
@@ -317,6 +322,8 @@ pub struct Flags {
 impl Flags {
     /// The bit that makes `close` compress sealed segments, as a log with [`Options::compress`](Options::compress()) does.
     pub const COMPRESS: i32 = 1 << 3;
+    /// The bit that sets [`Retention::remove_consumed`](proglog::Retention::remove_consumed()).
+    pub const QUEUE: i32 = 1 << 4;
     /// The bits that [`Flags::limits`] uses.
     pub const LIMITS: i32 = 0x7fff_ff00;
 

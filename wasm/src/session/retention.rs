@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use proglog::{Clock, Error, Options, Retention};
 
 use super::{Failure, Session, log, native_host::require_support, result, retention, set};
-use crate::Storage;
+use crate::{Storage, abi::REMOVE_CONSUMED};
 
 /// The milliseconds since 1970, and since any fixed moment on a monotonic clock. The host writes them between calls.
 static TIMES: [AtomicU64; 2] = [AtomicU64::new(0), AtomicU64::new(0)];
@@ -42,6 +42,7 @@ impl<S: Storage> Session<S> {
 
     /// Like [`Session::enforce_retention`], but the size limit counts all files. Returns the lowest offset that is left.
     /// With `how` 0, only predicts that. With 1, removes segments. With 2, also keeps the next ones small for the limit.
+    /// [`REMOVE_CONSUMED`] may be added to each.
     ///
     /// # Errors
     ///
@@ -56,7 +57,8 @@ impl<S: Storage> Session<S> {
     ) -> Result<i64, Box<Failure>> {
         let log = log(&self.logs, handle)?;
         let (retention, now_ms) = (retention(bytes_max, age_max_ms)?, set("now_ms", now_ms)?);
-        match how {
+        let retention = retention.remove_consumed(how & REMOVE_CONSUMED != 0);
+        match how & !REMOVE_CONSUMED {
             0 => return result(log.retained_from(&retention, now_ms)?),
             1 => log.enforce_retention_with(&retention, now_ms)?,
             2 => log.enforce_retention_regularly(retention, now_ms)?,
@@ -112,5 +114,6 @@ pub(super) fn with_retention(mut options: Options, retention: &Retention) -> Opt
             options = options.monotonic_clock(Clock::custom(|| TIMES[1].load(Relaxed)));
         }
     }
-    options.retention(retention.clone())
+    let is_queue = options.retention.remove_consumed;
+    options.retention(retention.clone().remove_consumed(is_queue))
 }

@@ -20,11 +20,14 @@ use super::unfinished::{Unfinished, failed, parent_of};
 use crate::{
     Error, GapCause, Log, Offset, Options, Result,
     error::BoxedError,
-    file_names::{COMPRESSED_FORMAT, FORMAT_FILE, index_base, index_name, store_base, store_name},
+    file_names::{
+        COMPRESSED_FORMAT, CONSUMERS_FILE, CURSOR_FILES, FORMAT_FILE, index_base, index_name,
+        store_base, store_name,
+    },
     format::{ENTRY_BYTES, encode_entry},
     index::{Index, LONE_ENTRY_BYTES_MAX},
     log::shared::{
-        outbox::OUTBOX_FILE,
+        consumers::consumers_for_copy,
         recover::Listing,
         retries::{Retries, is_transient},
         segments::SegmentEntry,
@@ -58,7 +61,8 @@ type Versions = BTreeMap<Offset, Version>;
 impl Log<FsBackend> {
     /// Copies the log into another directory, where it can be opened as a log of its own. The copy holds the log as it
     /// was at one moment during the call. Returns the offsets in the copy. The whole copy is on stable storage when
-    /// this returns, including records that the log itself had not synced yet.
+    /// this returns, including records that the log itself had not synced yet. It has the log's
+    /// [consumers](Log::consumer) too.
     ///
     /// The call blocks no appends or reads, in any process. The copy includes a prefix of the records appended
     /// meanwhile. A batch is copied whole or not at all. On file systems with hard links, the copy shares the stores of
@@ -106,6 +110,28 @@ impl Unfinished {
         Self::complete_log(source, copy.path(), true)?;
         copy.finish()?;
         Ok(offsets)
+    }
+
+    /// Returns the names and contents of the files with cursors, for a copy of the log in `source` that ends at `end`.
+    /// Call it once the copy has its first segment, so that no cursor lies in those that a queue has removed meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Io`].
+    pub fn cursors(source: &Path, end: Offset) -> Result<Vec<(&'static str, Vec<u8>)>> {
+        let mut files = Vec::new();
+        for name in CURSOR_FILES {
+            match fs::read(source.join(name)) {
+                Ok(contents) if name == CONSUMERS_FILE => {
+                    files.push((name, consumers_for_copy(contents, end)));
+                }
+                // Opening the copy lowers the outbox's cursor.
+                Ok(contents) => files.push((name, contents)),
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                Err(e) => return Err(failed("copy", &source.join(name), e).into()),
+            }
+        }
+        Ok(files)
     }
 
     /// Copies the log in `source` like [`Log::snapshot`], replacing any log in `directory`. `directory` must be an
@@ -240,15 +266,9 @@ fn copy_files(
         let mark = directory.join(FORMAT_FILE);
         fs::write(&mark, COMPRESSED_FORMAT).map_err(|e| failed("write", &mark, e))?;
     }
-    // With its cursor, a restored outbox does not deliver again what it had delivered. Copy it after the
-    // segments, so that it lies above those that shipping has removed meanwhile.
-    let outbox = source.join(OUTBOX_FILE);
-    match fs::read(&outbox) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-        read => {
-            let copied = read.and_then(|bytes| fs::write(directory.join(OUTBOX_FILE), bytes));
-            copied.map_err(|e| failed("copy", &outbox, e))?;
-        }
+    for (name, contents) in Unfinished::cursors(source, next)? {
+        let copied = fs::write(directory.join(name), contents);
+        copied.map_err(|e| failed("copy", &source.join(name), e))?;
     }
     // Give up this attempt if the last segment was removed: after a truncation, new segments may have reused the names
     // of the listed ones.

@@ -342,7 +342,7 @@ fn is_copied(entry: &DirEntry) -> bool {
         (name.strip_prefix(stem)).is_some_and(|it| it.is_empty() || it.starts_with('.'))
     };
     after_base.len() < name.len() && (has(after_base, ".store") || has(after_base, ".index"))
-        || name == crate::log::shared::outbox::OUTBOX_FILE
+        || crate::file_names::CURSOR_FILES.contains(&&*name)
         || COPIED.into_iter().any(|stem| has(&name, stem))
 }
 

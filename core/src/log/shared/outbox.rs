@@ -1,24 +1,31 @@
-//! The cursor of a shipped log, and the sources of its records: see `FORMAT.md`, "Shipping".
+//! The consumer that ships a log: its cursor, and the sources of its records: see `FORMAT.md`, "Shipping".
 
 mod source;
 mod state;
 
-use std::sync::Arc;
+use std::sync::{Arc, TryLockError};
 
 pub use self::source::{Receipt, SourceId};
-use self::state::OutboxState;
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-pub(crate) use self::state::{OUTBOX_BYTES, OUTBOX_COPY, OUTBOX_FILE};
-use super::{directory::Directory, segments::Segments};
+pub(crate) use self::state::OUTBOX_BYTES;
+use self::state::OutboxState;
+use super::{cursor::Cursor, directory::Directory, segments::Segments, subscribers::Postponed};
 use crate::{
     Error, Offset, Result,
     error::BoxedError,
+    file_names::OUTBOX_FILE,
+    segment::{remove_file, sync_directory},
     storage::Backend,
     sync::{
-        Mutex, MutexGuard, lock,
+        Mutex, MutexGuard,
+        atomic::{AtomicBool, Ordering::Relaxed},
+        lock,
         thread::{self, ThreadId},
     },
 };
+
+/// A browser's log never has an outbox. Testing this keeps its code out of the download.
+const IS_SUPPORTED: bool = cfg!(not(target_os = "unknown"));
 
 /// Keeps track of which records were delivered.
 pub(crate) struct Outbox<B: Backend> {
@@ -26,6 +33,8 @@ pub(crate) struct Outbox<B: Backend> {
     shipping: Mutex<()>,
     /// `None` until the log is first shipped.
     state: Mutex<Option<OutboxState>>,
+    /// Whether the file was damaged when the log was opened.
+    was_damaged: AtomicBool,
     segments: Arc<Segments<B>>,
     directory: Arc<Directory<B>>,
 }
@@ -35,6 +44,7 @@ impl<B: Backend> Outbox<B> {
         Self {
             shipping: Mutex::default(),
             state: Mutex::default(),
+            was_damaged: false.into(),
             segments: Arc::clone(segments),
             directory: Arc::clone(segments.directory()),
         }
@@ -43,7 +53,12 @@ impl<B: Backend> Outbox<B> {
     /// Reads the outbox of a log that is being opened for writing, and begins a new source: the directory may be a
     /// restored copy, whose original has gone on to use the next offsets.
     pub(crate) fn load(&self) -> Result<(), BoxedError> {
-        *self.lock() = OutboxState::load(self.directory.backend())?;
+        if !IS_SUPPORTED {
+            return Ok(());
+        }
+        let loaded = OutboxState::load(self.directory.backend())?;
+        self.was_damaged.store(loaded.is_err(), Relaxed);
+        *self.lock() = loaded.unwrap_or_default();
         match self.renew_source(self.segments.list().next_offset()) {
             // The log must open on a full disk. The new source is then stored before anything is appended or shipped.
             Err(e) if e.is_disk_full() => Ok(()),
@@ -67,12 +82,30 @@ impl<B: Backend> Outbox<B> {
         }
     }
 
-    /// Returns the offset below which all records were delivered, or `None` if the log was never shipped.
-    pub(crate) fn cursor(&self) -> Result<Option<Offset>, BoxedError> {
-        match &*self.lock() {
-            Some(outbox) => Ok(Some(outbox.cursor())),
-            None => OutboxState::cursor_in(self.directory.backend()),
+    /// Returns the cursor, or `None` if the log was never shipped.
+    pub(crate) fn cursor(&self) -> Result<Option<Cursor>, BoxedError> {
+        let is_unknown = self.directory.status().is_read_only() || self.was_damaged.load(Relaxed);
+        Ok(match &*self.lock() {
+            Some(outbox) => Some(outbox.cursor()),
+            None if IS_SUPPORTED && is_unknown => {
+                OutboxState::load(self.directory.backend())??.map(|it| it.cursor())
+            }
+            None => None,
+        })
+    }
+
+    /// Durably forgets that the log was shipped, and returns whether it was.
+    pub(crate) fn remove(&self) -> Result<bool, BoxedError> {
+        let turn = self.shipping.try_lock();
+        if matches!(turn, Err(TryLockError::WouldBlock)) {
+            let name = OUTBOX_FILE.to_owned();
+            return Err(Error::ConsumerInUse { name }.into());
         }
+        let _wakes = Postponed::begin();
+        let mut outbox = self.lock_if_open()?;
+        let was_shipped = outbox.take().is_some() | self.was_damaged.swap(false, Relaxed);
+        let remove = |it: &B| remove_file(it, OUTBOX_FILE).and_then(|()| sync_directory(it));
+        self.directory.write(remove).map(|()| was_shipped)
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Option<OutboxState>> {
@@ -96,11 +129,9 @@ impl<B: Backend> Outbox<B> {
             Some(outbox) => outbox,
             none => {
                 let lowest = self.segments.list().lowest();
-                none.insert(OutboxState::create(
-                    self.directory.backend(),
-                    lowest,
-                    self.directory.options().clock,
-                )?)
+                // Do not overwrite a damaged file.
+                OutboxState::load(self.directory.backend())??;
+                none.insert(OutboxState::create(lowest, self.directory.options().clock))
             }
         };
         let changed = change(outbox);
@@ -117,8 +148,7 @@ impl<B: Backend> Outbox<B> {
 
     /// Gives the records from `next` on a new source, if the log has ever been shipped. The caller holds the writer.
     pub(crate) fn renew_source(&self, next: Offset) -> Result<(), BoxedError> {
-        // A browser's log never has an outbox. Returning here keeps its code out of the download.
-        if cfg!(target_os = "unknown") {
+        if !IS_SUPPORTED {
             return Ok(());
         }
         let Some(outbox) = &mut *self.lock() else {
@@ -149,13 +179,10 @@ impl<B: Backend> Outbox<B> {
 
     /// Stores the progress of an interrupted shipment when the log is closed, even if it is poisoned.
     pub(crate) fn store_cursor(&self, outbox: &mut OutboxState) -> Result<(), BoxedError> {
-        if outbox.stored_cursor() == outbox.cursor() {
+        if outbox.cursor().stored() == outbox.cursor().offset {
             return Ok(());
         }
-        // The cursor says nothing about other files that have taken the log's place.
-        if let Some(active) = &*self.segments.list().active().files() {
-            active.check_in_place()?;
-        }
+        self.segments.check_in_place()?;
         // The seal that follows must not repeat a failed sync of the directory.
         outbox
             .store(self.directory.backend())

@@ -10,8 +10,8 @@ use crate::{
     Error, Offset, Options, Result,
     error::BoxedError,
     file_names::{
-        FORMAT_COPY, cut_name, damaged_base, index_base, is_garbage, is_snapshot,
-        replacement_target, rewritten_to, store_base,
+        CURSOR_FILES, FORMAT_COPY, cut_name, damaged_base, index_base, is_cursor_copy, is_garbage,
+        is_snapshot, replacement_target, rewritten_to, store_base,
     },
     memory,
     report::Report,
@@ -32,9 +32,8 @@ pub(crate) struct OpenedLog<B: Backend> {
     pub(crate) is_snapshot: bool,
     /// Whether the directory has files in which a repair kept bytes.
     pub(crate) has_kept_files: bool,
-    /// Whether the directory has the file of an outbox.
-    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-    pub(crate) is_shipped: bool,
+    /// Whether the directory has a file with cursors.
+    pub(crate) has_cursors: bool,
 }
 
 /// The names of the files in a directory.
@@ -183,8 +182,7 @@ fn open_listed<B: Backend>(
     writable: bool,
 ) -> Result<OpenedLog<B>, BoxedError> {
     let names = &listed.names;
-    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-    let is_shipped = names.iter().any(|name| name == super::outbox::OUTBOX_FILE);
+    let has_cursors = names.iter().any(|name| CURSOR_FILES.contains(&&**name));
     let has_kept_files = names.iter().any(|name| damaged_base(name).is_some());
     // Leave room for the segments that recovery adds.
     let mut sealed = Vec::new();
@@ -204,8 +202,7 @@ fn open_listed<B: Backend>(
             report: Report::default(),
             is_snapshot: is_snapshot(names),
             has_kept_files,
-            #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-            is_shipped,
+            has_cursors,
         });
     };
     let mut report = Report::default();
@@ -258,8 +255,7 @@ fn open_listed<B: Backend>(
         report,
         is_snapshot: is_snapshot(names),
         has_kept_files,
-        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-        is_shipped,
+        has_cursors,
     })
 }
 
@@ -428,9 +424,7 @@ fn remove_leftovers<B: Backend>(
 ) -> Result<(), BoxedError> {
     let mut removed = false;
     for name in names {
-        let is_copy = cut_name(name).is_some() || name == FORMAT_COPY;
-        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-        let is_copy = is_copy || name == super::outbox::OUTBOX_COPY;
+        let is_copy = cut_name(name).is_some() || name == FORMAT_COPY || is_cursor_copy(name);
         if index_base(name).is_some_and(|base| !held.contains(&base))
             && is_own_index(backend, name).unwrap_or(false)
             || is_copy

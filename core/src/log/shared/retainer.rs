@@ -1,4 +1,4 @@
-//! Retention: removes the oldest segments when the log is too large or the segments are too old.
+//! Retention: removes the oldest segments when the log is too large, or the segments are too old or consumed.
 
 mod size;
 
@@ -107,6 +107,7 @@ impl<B: Backend> Retainer<B> {
         self.enforce_own(&removing, &guarded, now_ms, usize::MAX)?;
         let by_age = Retention {
             bytes_max: None,
+            remove_consumed: false,
             ..self.directory.options().retention
         };
         let list = self.segments.list_owned();
@@ -181,8 +182,14 @@ impl<B: Backend> Retainer<B> {
         if retention.is_unlimited() {
             return Ok(());
         }
-        let list = self.segments.list_owned();
+        let mut list = self.segments.list_owned();
         let from = self.retained_from(&list, retention, now_ms, count_max)?;
+        let active = list.active().base;
+        if retention.remove_consumed && from > active {
+            // Replacing the active segment needs disk space, so free some first.
+            self.remove_before(removing, list, active)?;
+            list = self.segments.list_owned();
+        }
         self.remove_before(removing, list, from)?;
         match (retention.age_max, now_ms) {
             (Some(age_max), Some(now_ms)) => self.roll_if_old(age_max, now_ms),
@@ -238,6 +245,12 @@ impl<B: Backend> Retainer<B> {
         let mut first = 0;
         if let Some(limit) = SizeLimit::of(retention, self.directory.options()) {
             first = self.count_beyond(limit, list, 0)?;
+        }
+        if retention.remove_consumed
+            && let Some(consumed) = self.truncator.consumers().consumed_below()
+        {
+            let ends = list.bases()[1..].iter().chain([&end]);
+            first = first.max(ends.take_while(|&&next| next <= consumed).count());
         }
         if let Some(age_max) = retention.age_max
             && let Some(now_ms) = now_ms

@@ -61,6 +61,12 @@ impl<B: Backend> Segments<B> {
         &self.directory
     }
 
+    /// Fails if other files have taken the log's place, as in a restore. Its cursors say nothing about those.
+    pub(crate) fn check_in_place(&self) -> Result<(), BoxedError> {
+        let active = self.list().active().files().clone();
+        active.map_or(Ok(()), |it| it.check_in_place())
+    }
+
     pub(crate) fn unsealed(&self) -> &UnsealedSegments<B> {
         &self.unsealed
     }

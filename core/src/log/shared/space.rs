@@ -1,13 +1,14 @@
-//! Keeps an outbox working on a small or full disk.
+//! Keeps an outbox or a queue working on a small or full disk.
 //!
-//! * Any log may be shipped one day, so appends leave a margin of disk space for the cursor.
-//! * An append that would use the margin removes the delivered records, or else fails before it changes anything.
-//! * Only whole segments can be removed, so an outbox begins them early on a disk that cannot hold a full one.
+//! * Any log may be shipped or consumed one day, so appends leave a margin of disk space for cursors.
+//! * An append that would use the margin removes the consumed records, or else fails before it changes anything.
+//! * Only whole segments can be removed, so an outbox or a queue begins them early on a disk that cannot hold a full one.
 
 use std::{sync::Arc, time::Duration};
 
 use super::{
     commit::GroupCommit,
+    consumers::Consumers,
     directory::Directory,
     outbox::{OUTBOX_BYTES, Outbox},
     scheduler::Scheduler,
@@ -41,6 +42,7 @@ pub(crate) struct DiskSpace<B: Backend> {
     truncator: Arc<Truncator<B>>,
     commit: Arc<GroupCommit<B>>,
     writer: Arc<Writer<B>>,
+    consumers: Arc<Consumers<B>>,
     outbox: Arc<Outbox<B>>,
     segments: Arc<Segments<B>>,
     directory: Arc<Directory<B>>,
@@ -50,7 +52,7 @@ impl<B: Backend> DiskSpace<B> {
     pub(crate) fn new(
         scheduler: &Arc<Scheduler<B>>,
         truncator: &Arc<Truncator<B>>,
-        outbox: &Arc<Outbox<B>>,
+        consumers: &Arc<Consumers<B>>,
     ) -> Self {
         let (commit, writer) = (truncator.commit(), truncator.commit().writer());
         Self {
@@ -58,7 +60,8 @@ impl<B: Backend> DiskSpace<B> {
             truncator: Arc::clone(truncator),
             commit: Arc::clone(commit),
             writer: Arc::clone(writer),
-            outbox: Arc::clone(outbox),
+            consumers: Arc::clone(consumers),
+            outbox: Arc::clone(consumers.outbox()),
             segments: Arc::clone(writer.segments()),
             directory: Arc::clone(writer.directory()),
         }
@@ -82,9 +85,9 @@ impl<B: Backend> DiskSpace<B> {
                 drop(writer);
                 self.commit.seal_to_fewer_than(unsealed).map(|()| None)
             }
-            Err(e) if e.is_disk_full() && self.delivered_below(true).is_some() => {
+            Err(e) if e.is_disk_full() && self.consumed_below(true).is_some() => {
                 drop(writer);
-                self.remove_delivered(true)?;
+                self.remove_consumed(true)?;
                 self.check_space(&mut *self.writer.lock()?, records, bytes)?;
                 Ok(None)
             }
@@ -101,9 +104,9 @@ impl<B: Backend> DiskSpace<B> {
     ) -> Result<(), BoxedError> {
         let had_space = writer.begin_space_check();
         // Opening may have found no space to store the source of these records.
-        let is_outbox = self.outbox.store_if_shipped()?;
-        // A quota does not show in the free space, and some backends report none. So an outbox probes after opening.
-        let must_probe = is_outbox && !had_space;
+        let is_drained = self.outbox.store_if_shipped()? || self.is_queue();
+        // A quota does not show in the free space, and some backends report none. So an outbox or a queue probes after opening.
+        let must_probe = is_drained && !had_space;
         let active = writer.active();
         let (base, next, end) = (active.base(), active.next_offset(), active.store_bytes());
         let file_bytes = match active.files().prepared_to() {
@@ -129,7 +132,7 @@ impl<B: Backend> DiskSpace<B> {
             let backend = self.directory.begin_write()?;
             let probe = |bytes| probe_space(&*backend, base, bytes);
             // If other files have taken the cursor's space, a refusal would save nothing.
-            if is_outbox || free >= OUTBOX_BYTES || probe(OUTBOX_BYTES).is_ok() {
+            if is_drained || free >= OUTBOX_BYTES || probe(OUTBOX_BYTES).is_ok() {
                 let margin = self.margin_bytes();
                 let probed = probe((used + wanted + margin).saturating_sub(file_bytes));
                 probed.map_err(|e| Error::io("append to", backend.name(), e))?;
@@ -137,37 +140,38 @@ impl<B: Backend> DiskSpace<B> {
             }
         }
         let is_small = end.saturating_add(free) < self.small_disk_bytes();
-        if is_outbox && is_small && free > 0 && end >= (free / FREE_PART).max(MARGIN_BYTES_MIN) {
+        if is_drained && is_small && free > 0 && end >= (free / FREE_PART).max(MARGIN_BYTES_MIN) {
             active.mark_full();
         }
         writer.allow_growth_to((end + bytes + unchecked).next_multiple_of(BLOCK_BYTES));
         Ok(())
     }
 
-    /// Removes the delivered records that need not stay for a resend: the full segments, or all on a full disk.
-    pub(crate) fn trim_delivered(&self) -> Result<(), BoxedError> {
-        if self.delivered_below(true).is_none() {
+    /// Removes the consumed records that need not stay for a resend: the full segments, or all on a full disk.
+    pub(crate) fn trim_consumed(&self) -> Result<(), BoxedError> {
+        if self.consumed_below(true).is_none() {
             return Ok(());
         }
         if self.is_disk_full() {
-            return self.remove_delivered(true);
+            return self.remove_consumed(true);
         }
-        // Segments that were begun early stay until they add up to a full one.
-        let stay = self.delivered_below(false).is_none()
-            || self.directory.available_bytes() < self.small_disk_bytes()
+        // In an outbox, segments that were begun early stay until they add up to a full one.
+        let stay = self.consumed_below(false).is_none()
+            || !self.is_queue()
+                && self.directory.available_bytes() < self.small_disk_bytes()
                 && self.log_bytes() < self.directory.options().segment_bytes_max;
         if stay {
             return Ok(());
         }
-        self.remove_delivered(false)
+        self.remove_consumed(false)
     }
 
-    /// Removes the segments below the stored cursor.
-    pub(crate) fn remove_delivered(&self, with_active: bool) -> Result<(), BoxedError> {
+    /// Removes the segments below all stored cursors.
+    pub(crate) fn remove_consumed(&self, with_active: bool) -> Result<(), BoxedError> {
         let removing = self.truncator.lock();
         // Remove the earlier segments first, because replacing the active one needs space.
         for with_active in [false, with_active] {
-            if let Some(below) = self.delivered_below(with_active) {
+            if let Some(below) = self.consumed_below(with_active) {
                 if below > self.segments.list().active().base {
                     self.seal_to_free_space()?;
                 }
@@ -213,14 +217,20 @@ impl<B: Backend> DiskSpace<B> {
     }
 
     /// Returns the offset below which segments can be removed, if there are any.
-    fn delivered_below(&self, with_active: bool) -> Option<Offset> {
-        let list = self.segments.list_owned();
-        let cursor = self.outbox.lock().as_ref()?.stored_cursor();
+    fn consumed_below(&self, with_active: bool) -> Option<Offset> {
+        if !self.is_queue() && self.outbox.lock().is_none() {
+            return None;
+        }
+        let (list, cursor) = (self.segments.list_owned(), self.consumers.consumed_below()?);
         let below = match with_active && cursor == list.next_offset() {
             true => cursor,
             false => list.entry_of(cursor)?.base,
         };
         (below > list.lowest()).then_some(below)
+    }
+
+    fn is_queue(&self) -> bool {
+        self.directory.options().retention.remove_consumed
     }
 
     /// Returns whether little more than the margin is left.

@@ -160,7 +160,7 @@ impl Truncation {
     }
 
     /// Like [`Truncation::take`], but keeps the offset.
-    pub(crate) fn peek(&self) -> Option<Offset> {
+    pub fn peek(&self) -> Option<Offset> {
         Some(Offset(self.0.load(Acquire))).filter(|to| to.0 != NONE)
     }
 

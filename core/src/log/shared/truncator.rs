@@ -7,8 +7,8 @@ use std::sync::{Arc, TryLockError};
 
 use super::{
     commit::GroupCommit,
+    consumers::Consumers,
     directory::Directory,
-    outbox::Outbox,
     recover::keep_sealed,
     segments::{SegmentList, Segments},
     status::Status,
@@ -48,7 +48,7 @@ pub(crate) struct Truncator<B: Backend> {
     has_kept_files: bool,
     commit: Arc<GroupCommit<B>>,
     writer: Arc<Writer<B>>,
-    outbox: Arc<Outbox<B>>,
+    consumers: Arc<Consumers<B>>,
     segments: Arc<Segments<B>>,
     directory: Arc<Directory<B>>,
     status: Arc<Status>,
@@ -57,7 +57,7 @@ pub(crate) struct Truncator<B: Backend> {
 impl<B: Backend> Truncator<B> {
     pub(crate) fn new(
         commit: &Arc<GroupCommit<B>>,
-        outbox: &Arc<Outbox<B>>,
+        consumers: &Arc<Consumers<B>>,
         has_kept_files: bool,
     ) -> Self {
         let writer = commit.writer();
@@ -66,7 +66,7 @@ impl<B: Backend> Truncator<B> {
             has_kept_files,
             commit: Arc::clone(commit),
             writer: Arc::clone(writer),
-            outbox: Arc::clone(outbox),
+            consumers: Arc::clone(consumers),
             segments: Arc::clone(writer.segments()),
             directory: Arc::clone(writer.directory()),
             status: Arc::clone(writer.directory().status()),
@@ -75,6 +75,10 @@ impl<B: Backend> Truncator<B> {
 
     pub(crate) fn commit(&self) -> &Arc<GroupCommit<B>> {
         &self.commit
+    }
+
+    pub(crate) fn consumers(&self) -> &Arc<Consumers<B>> {
+        &self.consumers
     }
 
     /// Waits for a running removal, and keeps others from beginning.
@@ -236,8 +240,9 @@ impl<B: Backend> Truncator<B> {
         let copy = self.copy_for_cut(&backend, &mut writer, &list, kept)?;
         require_unheld(&*backend, &list.bases()[untouched..])?;
         self.directory.write(|_| {
+            self.consumers.before_truncation(next)?;
             self.truncate_to(&mut writer, &list, next, gap, ends_at, copy)?;
-            self.outbox.renew_source(next)
+            self.consumers.outbox().renew_source(next)
         })?;
         self.remove_kept(&|base| base >= next || next == list.lowest())
     }
@@ -369,6 +374,7 @@ impl<B: Backend> Truncator<B> {
         writer: &mut WriterState<B>,
     ) -> Result<(), BoxedError> {
         let first = self.directory.options().initial_offset;
+        self.consumers.before_truncation(first)?;
         let closed = self.segments.close_sealed();
         let list = self.segments.list_owned();
         self.status.subscribers().notify_truncated(first);
@@ -389,8 +395,8 @@ impl<B: Backend> Truncator<B> {
         self.status.subscribers().notify_truncated(first);
         writer.replace_after_removal(active);
         drop(closed);
-        self.outbox.reset_cursor(first);
-        self.outbox.renew_source(first)
+        self.consumers.outbox().reset_cursor(first);
+        self.consumers.outbox().renew_source(first)
     }
 }
 

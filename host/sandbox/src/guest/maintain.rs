@@ -6,7 +6,7 @@ use std::{
 };
 
 use proglog::{Gap, Offset, Retention, maintain::Repair};
-use proglog_abi::Span;
+use proglog_abi::{REMOVE_CONSUMED, Span};
 use proglog_engine::Mode;
 
 use super::{Guest, Result, returned};
@@ -90,7 +90,7 @@ impl Guest {
     ) -> Result<()> {
         let params = self.params_of(retention, now_ms);
         if !retention.is_of_stores() {
-            return self.limit_disk(params, true).map(drop);
+            return self.limit_disk(params, retention, true).map(drop);
         }
         let result = self.long_call(1, |exports| &exports.enforce_retention, params)?;
         self.nothing(result)
@@ -104,14 +104,20 @@ impl Guest {
     ) -> Result<Offset> {
         let params = self.params_of(retention, now_ms);
         if !retention.is_of_stores() {
-            return self.limit_disk(params, false);
+            return self.limit_disk(params, retention, false);
         }
         let result = self.long_call(1, |exports| &exports.retained_from, params)?;
         self.offset(result)
     }
 
-    fn limit_disk(&mut self, params: (i32, i64, i64, i64), removes: bool) -> Result<Offset> {
-        let params = (params.0, params.1, params.2, params.3, removes.into());
+    fn limit_disk(
+        &mut self,
+        params: (i32, i64, i64, i64),
+        retention: &Retention,
+        removes: bool,
+    ) -> Result<Offset> {
+        let how = i32::from(removes) | (REMOVE_CONSUMED * i32::from(retention.remove_consumed));
+        let params = (params.0, params.1, params.2, params.3, how);
         let result = self.long_call(1, |exports| &exports.limit_disk, params)?;
         self.offset(result)
     }

@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use proglog::{
     Error, Next, Offset, Record, Result,
-    embed::{ReadHistory, Sleeper, Waiting},
+    embed::{ReadHistory, Sleeper, Truncation, Waiting},
 };
 use proglog_engine::{ErrorKind, Mode};
 
@@ -211,6 +211,11 @@ impl Follower {
 
     pub(crate) fn offset(&self) -> Offset {
         self.cursor.offset()
+    }
+
+    /// Returns the truncation that is reported next, if it lies below the offset.
+    pub(super) fn truncation(&self) -> &Truncation {
+        &self.cursor.truncations
     }
 
     pub(crate) fn seek(&mut self, to: Offset) {

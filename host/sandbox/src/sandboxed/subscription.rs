@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use proglog::{Next, Offset, Record, Result};
+use proglog::{Next, Offset, Position, Record, Result};
 
 use super::Log;
 use crate::runner::subscription::Follower;
@@ -15,6 +15,19 @@ impl Log {
         Subscription(Follower::new(&self.handle.runner, from))
     }
 
+    /// Subscribes to the records from `position` on, like [`proglog::Log::resume`].
+    ///
+    /// # Errors
+    ///
+    /// Those of [`proglog::Log::resume`].
+    pub fn resume(&self, position: Position) -> Result<Subscription> {
+        self.refresh()?;
+        // Subscribe first, so that the subscription reports a truncation that follows the check.
+        let subscription = self.subscribe(position.offset());
+        let checked = self.runner()?.call(|guest| guest.check_position(position));
+        checked.map(|()| subscription)
+    }
+
     /// Continues a subscription of the log that this one replaces.
     pub(crate) fn resubscribe(&self, from: Offset) -> Subscription {
         Subscription(Follower::continuing(&self.handle.runner, from))
@@ -24,7 +37,7 @@ impl Log {
 /// The records of a [`Log`] from an offset on, including those that are appended later, like a
 /// [`proglog::Subscription`]. It does not keep the log from being closed, but keeps the sandbox's memory until it is
 /// dropped.
-pub struct Subscription(Follower);
+pub struct Subscription(pub(super) Follower);
 
 impl Subscription {
     /// Returns the next record if it has been appended, like [`proglog::Subscription::try_next`].

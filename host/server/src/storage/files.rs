@@ -26,7 +26,6 @@ use crate::{
 };
 
 pub(crate) const CATALOG_FILE: &str = "streams.catalog";
-pub(crate) const OUTBOX_FILE: &str = "proglog.outbox";
 
 /// Snapshots and mirrors have the file, and `verify` checks it.
 pub(crate) const COPIED: u8 = 1;
@@ -94,7 +93,9 @@ pub(crate) static FILES: &[KnownFile] = &[
     // The core copies these together with the segments.
     file(FORMAT_FILE, LOCAL),
     file("proglog.format.cut", LOCAL),
-    file(OUTBOX_FILE, LOCAL),
+    file("proglog.consumers", LOCAL),
+    file("proglog.consumers.cut", LOCAL),
+    file("proglog.outbox", LOCAL),
     file("proglog.outbox.cut", LOCAL),
 ];
 

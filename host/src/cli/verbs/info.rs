@@ -9,23 +9,23 @@ use std::{
 
 use clap::Args;
 use proglog::{
-    Offset,
-    embed::Compressed,
-    report::{Report, SegmentSummary},
+    Offset, Options,
+    embed::{CURSOR_FILES, Compressed},
+    report::{ConsumerSummary, Report, SegmentSummary},
     storage::FsBackend,
 };
-use proglog_engine::Engine;
+use proglog_engine::{Engine, native::open_to_read};
 use serde::Serialize;
 
 use crate::cli::{
     failure::Done,
     offsets::Stretch,
-    output::{findings::print_findings, write_json},
+    output::{findings::print_findings, note, write_json},
     target::{EngineArgs, Target},
     text::{bytes, count, offsets, visible, without_secrets},
 };
 
-/// Summarize a log: offsets, segments, sizes, and whether it needs recovery
+/// Summarize a log: offsets, segments, sizes, consumers, and whether it needs recovery
 ///
 /// The command makes only the checks that opening the log requires. After a clean stop, it checks at most the last
 /// record and does not count the records. `proglog verify` checks every byte.
@@ -65,6 +65,8 @@ struct Summary<'a> {
     index_bytes: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     compressed: Option<Compression>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    consumers: Vec<ConsumerSummary>,
     /// Whether opening the log for appending has to check or repair anything. False after a clean stop, and after a
     /// crash that left the files in a clean state.
     needs_recovery: bool,
@@ -112,6 +114,10 @@ impl Info {
             compressed: (!is_remote)
                 .then(|| compression(target.path(), &segments))
                 .flatten(),
+            consumers: match is_remote {
+                true => Vec::new(),
+                false => consumers(target.path()),
+            },
             needs_recovery: !scanned.segments.is_empty(),
             scanned: &scanned,
             is_remote,
@@ -146,6 +152,15 @@ fn is_verified(segments: &[SegmentSummary], scanned: &Report) -> bool {
 fn index_bytes(directory: &Path, segment: &SegmentSummary) -> u64 {
     // Count a missing index as 0 bytes.
     fs::metadata(directory.join(format!("{}.index", segment.base))).map_or(0, |found| found.len())
+}
+
+/// Prints an error instead of failing, because the rest of the summary does not depend on the consumers' files.
+fn consumers(directory: &Path) -> Vec<ConsumerSummary> {
+    if !CURSOR_FILES.iter().any(|it| directory.join(it).exists()) {
+        return Vec::new();
+    }
+    let listed = open_to_read(directory, Options::new()).and_then(|log| Ok(log.consumers()?));
+    listed.inspect_err(|error| note(&error.to_string())).unwrap_or_default()
 }
 
 /// Returns `None` if no segment is compressed.
@@ -190,6 +205,13 @@ fn print(out: &mut impl Write, summary: &Summary<'_>) -> io::Result<()> {
         )?;
     }
     writeln!(out, "indexes    {}", bytes(summary.index_bytes))?;
+    for ConsumerSummary {
+        name, offset, lag, ..
+    } in &summary.consumers
+    {
+        let name = visible(name.as_bytes());
+        writeln!(out, "consumer   {name}: at offset {offset}, lag {lag}")?;
+    }
     for stretch in &summary.missing {
         let offsets = offsets(stretch.first, stretch.last.next());
         writeln!(out, "DAMAGED    offsets {offsets} are in no segment")?;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use proglog::embed::{
-    CopyOwner,
+    CURSOR_FILES, CopyOwner,
     system::{MOVES_OPEN_FILES, current_path, entry_path, open_for_metadata, sync_data},
 };
 use proglog_engine::home::STREAMS;
@@ -23,7 +23,6 @@ use crate::{
     },
     storage::{
         directory::{PROBE, RESTORING, ServerDirectory},
-        files::OUTBOX_FILE,
         home::{
             SharedStores,
             disk::{Disk, Guard, failed},
@@ -114,7 +113,7 @@ pub(super) fn no_room(needed: Space, free: Space, is_one_stream: bool) -> Error 
 
 /// Returns whether a restored log has the file with this name.
 pub(super) fn is_restored(name: &str) -> bool {
-    lost::is_copied(name) || [OUTBOX_FILE, proglog::format::FORMAT_FILE].contains(&name)
+    lost::is_copied(name) || CURSOR_FILES.contains(&name) || name == proglog::format::FORMAT_FILE
 }
 
 /// The staging directory, which is removed when this value is dropped.

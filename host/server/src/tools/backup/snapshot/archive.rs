@@ -29,10 +29,7 @@ use crate::{
         checkpoint,
         manifest::{self, SIGN, path_in},
     },
-    storage::{
-        files::OUTBOX_FILE,
-        home::{Version, disk::failed},
-    },
+    storage::home::{Version, disk::failed},
     streams::{clock, standalone::removal::files::completed_trace},
 };
 
@@ -142,8 +139,8 @@ impl Archive<'_> {
             }
             sizes.insert(file, held.bytes);
         }
-        let outbox = log.outbox.map(|it| (OUTBOX_FILE.to_owned(), it));
-        for (file, content) in log.files.into_iter().flatten().chain(outbox) {
+        let cursors = (log.cursors.into_iter()).map(|(file, content)| (file.to_owned(), content));
+        for (file, content) in log.files.into_iter().flatten().chain(cursors) {
             if path(&file) == clock::FILE {
                 self.clock = Some(content);
                 continue;

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, fs, io, path::Path, thread, time::Duration};
 use proglog::{
     Offset, Options,
     embed::{
-        Compressed,
+        Compressed, Unfinished,
         system::{current_names, current_path},
     },
     format::{ENTRY_BYTES, STORE_SUFFIX, base_in_name},
@@ -22,10 +22,7 @@ use super::{
 };
 use crate::{
     Result,
-    storage::{
-        files::OUTBOX_FILE,
-        home::{Version, disk::failed, shared_version},
-    },
+    storage::home::{Version, disk::failed, shared_version},
 };
 
 /// How often, and after what pause, a log is opened again if a writer has replaced its files meanwhile.
@@ -35,7 +32,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(10);
 #[derive(Default)]
 pub(super) struct HeldLog {
     pub(super) segments: BTreeMap<String, HeldFile>,
-    pub(super) outbox: Option<Vec<u8>>,
+    pub(super) cursors: Vec<(&'static str, Vec<u8>)>,
     pub(super) has_compressed: bool,
     /// The remaining files.
     pub(super) files: Option<Files>,
@@ -97,7 +94,6 @@ impl HeldLog {
         list: &dyn Fn(&FsBackend) -> io::Result<Vec<String>>,
     ) -> Result<Option<Self>> {
         let (mut held, unreadable) = (Self::default(), |error| failed("read", log, &error));
-        held.outbox = unless_missing(fs::read(log.join(OUTBOX_FILE))).map_err(unreadable)?;
         let last_before = open_to_read(log, Options::new())?
             .segments()
             .last()
@@ -127,6 +123,8 @@ impl HeldLog {
         }
         drop(reader);
         segments.retain(|it| Some(it.base) <= last);
+        // The loop below then notices a truncation that has moved the cursors.
+        held.cursors = Unfinished::cursors(log, segments.last().map_or(Offset(0), |it| it.next))?;
         let mut after = None;
         // Go backwards: if an index has entries, then the earlier ones are complete.
         for segment in segments.iter().rev() {
