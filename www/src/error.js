@@ -120,6 +120,11 @@ export function camelCase(name) {
   return name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
 }
 
+/** Returns the error for a call that the leader does not know. @param {string} call */
+export function unknownCall(call) {
+  return new ProglogError("Unavailable", `the tab that has the log runs an older version of proglog, so "${call}" was not done; reload all tabs of this site`);
+}
+
 /** Returns the error for a tab that cannot share a log with another version. */
 export function tooOld() {
   return new ProglogError("Unavailable", "a tab has a version of proglog before 0.7.0, which is too old to share storage; reload all tabs of this site");

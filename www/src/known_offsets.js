@@ -1,9 +1,10 @@
 // Tracks a log's last known offsets, and lets callers wait for a change. The base of `Tab` in tabs.js and `OwnCalls` in node.js.
 
 /**
- * `reopenings` counts how often the leader has reopened the log after a failed write.
+ * `reopenings` counts how often the leader has reopened the log after a failed write. `checksCalls` means that it
+ * refuses calls that it does not know, as all leaders after 0.7.0 do.
  *
- * @typedef {import("./base.js").Offsets & { revision?: number, reopenings?: number }} Offsets
+ * @typedef {import("./base.js").Offsets & { revision?: number, reopenings?: number, checksCalls?: boolean }} Offsets
  */
 
 export class KnownOffsets {
@@ -18,9 +19,12 @@ export class KnownOffsets {
 
   /** @param {Offsets | undefined} offsets */
   note(offsets) {
-    if (offsets) this.revision = offsets.revision;
+    if (!offsets) return;
+    // A truncation that this tab has missed may show only in the revision.
+    const isSameRevision = offsets.revision === this.revision;
+    this.revision = offsets.revision;
     const { lowestOffset, nextOffset, durableOffset } = this.offsets;
-    if (!offsets || (offsets.nextOffset === nextOffset && offsets.durableOffset === durableOffset && offsets.lowestOffset === lowestOffset)) return;
+    if (isSameRevision && offsets.nextOffset === nextOffset && offsets.durableOffset === durableOffset && offsets.lowestOffset === lowestOffset) return;
     if (offsets.nextOffset < nextOffset) this.ends.push(offsets.nextOffset);
     this.offsets = offsets;
     this.watchers.forEach((wake) => wake());

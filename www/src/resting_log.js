@@ -1,5 +1,6 @@
 // A leader's log, whose files are closed while its page is hidden and no call needs them. See leader_lock.js.
 
+import { unknownCall } from "./error.js";
 import { REST_AFTER_MS } from "./visibility.js";
 
 /** @typedef {import("./open_log.js").OpenLog} OpenLog */
@@ -36,7 +37,7 @@ export class RestingLog {
     } catch {
       // The module has trapped. The response that reports this needs offsets too.
     }
-    return { ...this.#offsets, reopenings: this.#reopenings };
+    return { ...this.#offsets, reopenings: this.#reopenings, checksCalls: true };
   }
 
   /** @param {import("./appended.js").AppendCall[]} calls */
@@ -49,7 +50,7 @@ export class RestingLog {
     if (call === "recoveryReport" && this.#report) return this.#report;
     if (call === "look") return this.#opened?.log.look();
     const needsFiles = call !== "leave" && (call !== "sync" || this.#opened);
-    return needsFiles ? this.#use((log) => /** @type {any} */ (log)[call](...args)) : undefined;
+    return needsFiles ? this.#use((log) => (call in log ? /** @type {any} */ (log)[call](...args) : Promise.reject(unknownCall(call)))) : undefined;
   }
 
   reopen() {

@@ -7,7 +7,7 @@
 // leader_lock.js has the way past a leader that is suspended without an event.
 
 import { alone } from "./alone.js";
-import { ProglogError, receiveError, toProglogError, tooOld } from "./error.js";
+import { ProglogError, receiveError, toProglogError, tooOld, unknownCall } from "./error.js";
 import { appendKept, isKept, isStillKept, keep } from "./kept.js";
 import { KnownOffsets } from "./known_offsets.js";
 import { hold, newId, scope } from "./scope.js";
@@ -64,6 +64,8 @@ const HANDED_BYTES_MIN = 32 << 10;
 const HANDED_BYTES_MAX = 4 << 20;
 /** Calls that must not be repeated, because other tabs may have appended in between. */
 const ONCE = ["truncateAfter", "redact", "reset"];
+/** The calls that a leader of 0.7.0 lacks, and would take for a failed write. It would also ignore `removeConsumed`. */
+const AFTER_0_7 = /^(diskBytes|commit|findDamaged|checkPosition)$|consumer/i;
 
 /** A tab's connection to a log. Sends the calls to the leader, wherever that is. */
 export class Tab extends KnownOffsets {
@@ -81,6 +83,8 @@ export class Tab extends KnownOffsets {
   #connection = new AbortController();
   /** The leader's id, or empty if it is not known. */
   #leader = "";
+  /** Whether the leader is a log's, and runs proglog 0.7.0. */
+  #isLeaderOld = false;
   /** Set while calls wait for the listener's `prepare`. @type {Promise<unknown> | undefined} */
   #preparing;
   /** Whether this tab's worker has the lock. It may still be opening the log. */
@@ -537,11 +541,12 @@ export class Tab extends KnownOffsets {
    * Sends all calls to this leader from now on, beginning with those that an earlier leader did not answer.
    *
    * @param {string} leader
-   * @param {Offsets} offsets
+   * @param {import("./known_offsets.js").Offsets} offsets
    */
   #follow(leader, offsets) {
     if (leader === this.#leader) return;
     this.#leader = leader;
+    this.#isLeaderOld = !this.#opening.isHub && !offsets.checksCalls;
     if (this.#opening.tar && !this.#isOwn) {
       const { name } = this.#opening;
       return this.end(new ProglogError("InvalidArgument", `a log "${name}" already exists; import under another name`));
@@ -587,6 +592,7 @@ export class Tab extends KnownOffsets {
     if (waiting.sentTo === undefined) waiting.nextOffset = this.offsets.nextOffset;
     waiting.sentTo = this.#leader;
     try {
+      if (this.#isLeaderOld && (AFTER_0_7.test(call) || args[0]?.removeConsumed)) throw unknownCall(call);
       if (this.#isOwn) this.#sendToWorker(id, call, args);
       else this.#channel?.postMessage({ to: this.#leader, id, call, args });
     } catch (error) {
