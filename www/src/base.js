@@ -2,10 +2,12 @@
 // files are on disk.
 
 import { JSON_ADVICE, decodeFrame, decodeFrames, encodeBatch, isBytes, toBytes } from "../frame.js";
-import { asArgument, checkBytes, checkDurability, checkNumber, checkOffset, checkOptions, checkSignal, invalid, warnOfCallback } from "./check.js";
+import { asArgument, checkBytes, checkDurability, checkNumber, checkOffset, checkOptions, invalid, warnOfCallback } from "./check.js";
+import { Consumer, removeConsumer } from "./consumer.js";
 import { ProglogError } from "./error.js";
 import { Queue } from "./queue.js";
 import { NO_RECORDS, ReadAhead, SCANNED_BYTES } from "./read_ahead.js";
+import { subscribe } from "./reader.js";
 import { SHIP_OPTIONS, ship } from "./ship.js";
 
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
@@ -33,12 +35,15 @@ import { SHIP_OPTIONS, ship } from "./ship.js";
  * Options of a subscription.
  *
  * @typedef {object} SubscribeOptions
- * @property {bigint | number | "end"} [from] the lowest offset by default
+ * @property {bigint | number | "end" | (string & {})} [from] an offset, or a result of `positionAfter`; the lowest
+ *   offset by default. If the log no longer matches the position, that counts as a truncation to the lowest offset
  * @property {AbortSignal} [signal] ends the subscription
  * @property {(nextOffset: bigint) => unknown} [onTruncate] called when records that the subscription has passed were
  *   removed from the log's end, as by `reset` or `truncateAfter`. Discard the records from `nextOffset` on. The
  *   subscription awaits the result, and then continues at that offset. Without this function, it fails instead
  */
+
+/** @typedef {Omit<SubscribeOptions, "from">} ConsumerOptions */
 
 /**
  * Options of a compaction.
@@ -58,6 +63,8 @@ import { SHIP_OPTIONS, ship } from "./ship.js";
  * @property {number} [bytesMax] how many bytes the log may take, as `diskBytes` counts them
  * @property {number} [ageMaxMs] how long records are kept, in milliseconds. Whole segments are removed, so a record may
  *   be kept up to a quarter longer
+ * @property {boolean} [removeConsumed] also removes the segments that all consumers have committed, which makes the log
+ *   a queue. Removes nothing if there is no consumer. The other limits apply even to records that are not consumed
  * @property {number} [nowMs] the current time, in milliseconds since 1970; `Date.now()` by default
  */
 
@@ -119,6 +126,8 @@ export class LogBase {
   #closed;
   #persisted;
   #queue;
+  /** What subscriptions and consumers need of the log. */
+  #connection;
   #producer = { id: crypto.getRandomValues(new Uint8Array(PRODUCER_BYTES)).map((byte, at) => PRODUCER_PREFIX[at] ?? byte), sequence: 0n };
   /**
    * An earlier batch's buffer, saved for reuse. Writing to newly allocated memory costs more than the encoding itself.
@@ -131,10 +140,12 @@ export class LogBase {
    * @param {Calls} calls
    * @param {Durability} durability
    * @param {boolean} persisted
+   * @param {import("./consumer.js").Lock} lock locks the name of a consumer
    */
-  constructor(calls, durability, persisted) {
+  constructor(calls, durability, persisted, lock) {
     this.#calls = calls;
     this.#queue = new Queue(calls);
+    this.#connection = { calls, queue: this.#queue, isClosed: () => this.#closed !== undefined, lock };
     this.#durability = durability;
     this.#persisted = persisted;
   }
@@ -267,7 +278,7 @@ export class LogBase {
     checkOptions(range, "a scan", ["from", "to"]);
     const to = range.to === undefined ? undefined : checkOffset(range.to);
     const from = range.from ?? undefined;
-    const ahead = new ReadAhead(this.#calls, this.#queue, () => this.#closed !== undefined);
+    const ahead = new ReadAhead(this.#calls, this.#queue, this.#connection.isClosed);
     let next = from === undefined ? undefined : checkOffset(from);
     // A caller that has chosen the start must learn of removed records, so only other scans adapt to a truncation.
     const adapts = from === undefined;
@@ -314,69 +325,44 @@ export class LogBase {
    * @returns {AsyncGenerator<LogRecord, void, void>}
    * @throws {ProglogError} "Corrupt" at a damaged record; "Unavailable" if the tab that has the files does not answer
    *   for 10 s; "OffsetOutOfRange" if a removal overtakes it, or, without `onTruncate`, if records that it has passed
-   *   were truncated
+   *   were truncated. If the record before a position is gone or damaged, the error of reading that record
    */
   subscribe(options = {}, ...none) {
     warnOfCallback("subscribe", [options, ...none]);
-    return this.#subscribe(options);
+    return subscribe(this.#connection, options);
   }
 
-  /** @param {SubscribeOptions} options */
-  async *#subscribe(options) {
-    checkOptions(options, "a subscription", ["from", "signal", "onTruncate"]);
-    const { signal, onTruncate } = options;
-    checkSignal(signal);
-    if (onTruncate !== undefined && typeof onTruncate !== "function") throw invalid("onTruncate must be a function");
-    const given = options.from ?? undefined;
-    const from = given === undefined || given === "end" ? given : checkOffset(given);
-    const { ends } = this.#calls;
-    const ahead = new ReadAhead(this.#calls, this.#queue, () => this.#closed !== undefined);
-    let next = 0n;
-    /** How many of `ends` were applied to `next`, once the subscription has begun. @type {number | undefined} */
-    let seen;
-    let isStale = false;
-    // Without `from`, the subscription begins at the lowest offset, even if the cached one is outdated.
-    let isAtLowest = from === undefined;
-    // The caller has the records below this offset: those that were yielded, or that precede its own start.
-    let heldTo = typeof from === "bigint" ? from : 0n;
-    while (!signal?.aborted) {
-      const { offsets, records, revision, isRewound } = await this.#queue.read(async (call) => {
-        if (seen === undefined) {
-          // Refresh the cached offsets, to get the current end of the log.
-          if (from === "end") await call("look");
-          next = from === "end" ? this.nextOffset : (from ?? this.lowestOffset);
-        }
-        // Rewind after a truncation, because new records reuse offsets that this subscription may have passed.
-        const passed = next;
-        for (const end of ends.slice(seen ?? ends.length)) if (next > end) next = end;
-        seen = ends.length;
-        // `onTruncate` runs outside this turn, so that it can call the log.
-        if (onTruncate && next < passed) return { offsets: this.#calls.offsets, isRewound: true };
-        if (!onTruncate && next < heldTo) {
-          throw new ProglogError("OffsetOutOfRange", `the log was truncated to offset ${next}; discard the records from there on, and subscribe again, or give onTruncate`);
-        }
-        const isTrimmed = () => isAtLowest && next < this.lowestOffset;
-        if (isTrimmed()) next = this.lowestOffset;
-        // Take the offsets before reading, so that an append during the read counts as a change.
-        const { offsets } = this.#calls;
-        const records = next === offsets.nextOffset ? NO_RECORDS : await ahead.read(call, next, isStale, () => ends.length !== seen || isTrimmed());
-        return { offsets, records, revision: this.#calls.revision };
-      });
-      if (isRewound && !signal?.aborted) await onTruncate?.(next);
-      if (!records) continue;
-      const first = records.next();
-      for (let record = first; record; record = records.next()) {
-        if (signal?.aborted) return;
-        isAtLowest = false;
-        yield record;
-        heldTo = next = record.offset + 1n;
-        isStale = revision !== this.#calls.revision;
-        if (isStale) break;
-      }
-      // Skip a gap (offsets without records) at the end of the log.
-      if (!first && next < offsets.nextOffset) next = offsets.nextOffset;
-      if (next >= offsets.nextOffset) await this.#calls.changed(offsets, signal);
-    }
+  /**
+   * Opens a named consumer, which reads like a subscription and continues after its last commit. A new one is created
+   * durably at the lowest offset. Close it, or the log, to free its name.
+   *
+   * @param {string} name 1 to 255 bytes without control characters. A log can have 1,024 consumers
+   * @param {ConsumerOptions} [options]
+   * @returns {Promise<import("./consumer.js").DisposableConsumer>}
+   * @throws {ProglogError} "Locked" if the name is in use, in any tab or worker
+   */
+  consumer(name, options = {}) {
+    return Consumer.open(this.#connection, name, options);
+  }
+
+  /**
+   * Returns each consumer with its committed offset, and with its lag: the number of offsets from there to the log's end.
+   *
+   * @returns {Promise<{ name: string, offset: bigint, lag: bigint }[]>}
+   */
+  consumers() {
+    return this.#read("consumers");
+  }
+
+  /**
+   * Removes a consumer durably, and returns whether it existed.
+   *
+   * @param {string} name
+   * @returns {Promise<boolean>}
+   * @throws {ProglogError} "Locked" if the name is in use
+   */
+  removeConsumer(name) {
+    return removeConsumer(this.#connection, name);
   }
 
   /**
@@ -495,13 +481,14 @@ export class LogBase {
    * @returns {Promise<void>}
    */
   async enforceRetention(retention) {
-    checkOptions(retention, "enforceRetention", ["bytesMax", "ageMaxMs", "nowMs"]);
-    const { bytesMax, ageMaxMs, nowMs } = retention;
+    checkOptions(retention, "enforceRetention", ["bytesMax", "ageMaxMs", "nowMs", "removeConsumed"]);
+    const { bytesMax, ageMaxMs, nowMs, removeConsumed = false } = retention;
+    if (typeof removeConsumed !== "boolean") throw invalid("removeConsumed must be true or false");
     for (const [limit, number] of Object.entries({ bytesMax, ageMaxMs })) {
       // Reject 0, which the wasm module would treat as no limit.
       if (number === 0) throw invalid(`${limit} is 0; give 1 or more, or leave it out for no limit`);
     }
-    return this.#change("enforceRetention", { bytesMax, ageMaxMs, nowMs });
+    return this.#change("enforceRetention", { bytesMax, ageMaxMs, nowMs, removeConsumed });
   }
 
   /**
@@ -557,7 +544,7 @@ export class LogBase {
   }
 
   /**
-   * Returns the log's segments as a tar archive, without other files of its directory. `proglog serve` can open the unpacked directory.
+   * Returns the log's segments and consumers as a tar archive, without other files of its directory. `proglog serve` can open the unpacked directory.
    *
    * @returns {Promise<Blob>}
    */

@@ -1,6 +1,6 @@
 // An open log of the wasm module, for browsers and Node.js.
 
-import { LENGTH_BYTES } from "../frame.js";
+import { LENGTH_BYTES, toBytes } from "../frame.js";
 import { invalid } from "./check.js";
 import { ProglogError, receiveError, sendError, trapped } from "./error.js";
 import { check, openHandle, unpack, withBytes } from "./exports.js";
@@ -16,6 +16,8 @@ import { check, openHandle, unpack, withBytes } from "./exports.js";
 const DAY_MS = 24 * 60 * 60 * 1000;
 /** Tells `limit_disk` that it is called again and again. */
 const REGULARLY = 2;
+/** Tells it to remove what all consumers have committed. */
+const CONSUMED = 4;
 /** The protobuf tags of a record's fields `value` and `timestamp_ms`. */
 const VALUE_TAG = 0x0a;
 const TIMESTAMP_TAG = 0x28;
@@ -135,8 +137,32 @@ export class ExportedLog {
   }
 
   /** @param {import("./base.js").Retention} options */
-  enforceRetention({ bytesMax = 0, ageMaxMs = 0, nowMs = Date.now() }) {
-    this.#number("limit_disk", toInteger(bytesMax), toInteger(ageMaxMs), toInteger(nowMs), REGULARLY);
+  enforceRetention({ bytesMax = 0, ageMaxMs = 0, nowMs = Date.now(), removeConsumed }) {
+    this.#number("limit_disk", toInteger(bytesMax), toInteger(ageMaxMs), toInteger(nowMs), REGULARLY + (removeConsumed ? CONSUMED : 0));
+  }
+
+  /** Creates the consumer if it is missing, and returns its `next` and `passed`. @param {string} name */
+  openConsumer(name) {
+    return this.#given(toBytes(name), (pointer, length) => this.#numbers("open_consumer", pointer, length));
+  }
+
+  /** @param {string} name @param {bigint} next @param {bigint} passed */
+  commit(name, next, passed) {
+    this.#given(toBytes(name), (pointer, length) => this.#number("commit", pointer, length, next, passed));
+  }
+
+  consumers() {
+    return this.#json("consumers");
+  }
+
+  /** @param {string} name */
+  removeConsumer(name) {
+    return this.#given(toBytes(name), (pointer, length) => this.#number("remove_consumer", pointer, length)) === 1;
+  }
+
+  /** Returns true, or throws. @param {bigint} offset @param {bigint} checksum wraps to the signed parameter */
+  checkPosition(offset, checksum) {
+    return this.#number("check_position", offset, checksum) === 0;
   }
 
   /** Compresses about one block. Returns false if there is nothing to do now. */

@@ -32,6 +32,11 @@ import { MEMORY_ADVICE, ProglogError } from "./error.js";
  * @property {(handle: number, memoryBytesMax: bigint, tombstonesKeptMs: bigint, nowMs: bigint) => bigint} compact
  * @property {(handle: number, bytesMax: bigint, ageMaxMs: bigint, nowMs: bigint, how: number) => bigint} limit_disk
  * @property {(handle: number) => bigint} disk_bytes
+ * @property {(handle: number, name: number, nameLength: number) => bigint} open_consumer
+ * @property {(handle: number, name: number, nameLength: number, next: bigint, passed: bigint) => number} commit
+ * @property {(handle: number) => bigint} consumers
+ * @property {(handle: number, name: number, nameLength: number) => number} remove_consumer
+ * @property {(handle: number, offset: bigint, checksum: bigint) => number} check_position
  * @property {(handle: number) => number} compress
  * @property {(handle: number) => number} sync
  * @property {(handle: number) => number} close

@@ -7,16 +7,20 @@ import { ProglogError } from "./error.js";
 import { json } from "./json.js";
 import { keptKeys } from "./kept.js";
 import { openTab, workerOf } from "./open_tab.js";
+import { positionAfter } from "./position.js";
+import { holdIfFree, scope } from "./scope.js";
 import { spawn } from "./spawn.js";
 import { checkSupport } from "./support.js";
 import { once } from "./workers.js";
 
-export { ProglogError, json };
+export { ProglogError, json, positionAfter };
 
 /** @typedef {import("./base.js").LogRecord} LogRecord */
 /** @typedef {import("./base.js").NewRecord} NewRecord */
 /** @typedef {import("./base.js").RecordOptions} RecordOptions */
 /** @typedef {import("./base.js").AppendOptions} AppendOptions */
+/** @typedef {import("./consumer.js").DisposableConsumer} Consumer */
+/** @typedef {import("./base.js").ConsumerOptions} ConsumerOptions */
 /** @typedef {import("./base.js").Durability} Durability */
 /** @typedef {import("./base.js").Kind} Kind */
 /** @typedef {import("./base.js").Offsets} Offsets */
@@ -105,7 +109,7 @@ async function openLog(name, options, tar) {
   const { durability = "synced" } = own;
   checkDurability(durability);
   const [tab, persisted] = await openTab({ name, options: own, tar }, options, spawn);
-  return new Log(tab, durability, persisted);
+  return new Log(tab, durability, persisted, (consumer) => holdIfFree(scope(name, "consumer", consumer)));
 }
 
 /** @param {unknown} name */

@@ -16,11 +16,14 @@ import { Slots } from "./waiting.js";
 
 export { ProglogError };
 export { json } from "./json.js";
+export { positionAfter } from "./position.js";
 
 /** @typedef {import("./base.js").LogRecord} LogRecord */
 /** @typedef {import("./base.js").NewRecord} NewRecord */
 /** @typedef {import("./base.js").RecordOptions} RecordOptions */
 /** @typedef {import("./base.js").AppendOptions} AppendOptions */
+/** @typedef {import("./consumer.js").DisposableConsumer} Consumer */
+/** @typedef {import("./base.js").ConsumerOptions} ConsumerOptions */
 /** @typedef {import("./base.js").Durability} Durability */
 /** @typedef {import("./base.js").Kind} Kind */
 /** @typedef {import("./base.js").Offsets} Offsets */
@@ -119,7 +122,10 @@ async function openLog(directory, given, openFiles, tar) {
     const open = () => new ExportedLog(exports, GUEST_PATH, options, wasi);
     const files = openFiles(path);
     const log = await OpenLog.open({ name: path, options, tar }, files, files.sourceFiles, open);
-    return new Log(new OwnCalls(path, log, wasi), durability, true);
+    /** The consumers in use. No other process has the log open. @type {Set<string>} */
+    const names = new Set();
+    const lock = async (/** @type {string} */ name) => (names.has(name) ? undefined : (names.add(name), () => void names.delete(name)));
+    return new Log(new OwnCalls(path, log, wasi), durability, true, lock);
   } catch (error) {
     wasi.end();
     throw typed(error);

@@ -3,7 +3,9 @@
 import { Appended } from "./appended.js";
 import { Compressor } from "./compressor.js";
 import { ProglogError, sendError } from "./error.js";
+import { checkProgress, commitProgress, findDamaged } from "./progress.js";
 import { reported } from "./report.js";
+import { Revisions } from "./revisions.js";
 import { wholeBatches } from "./shipment.js";
 import { Sources } from "./sources.js";
 import { newBlob } from "./support.js";
@@ -20,6 +22,7 @@ import * as tar from "./tar.js";
  * @property {{ durability?: string, compress?: boolean }} options
  * @property {Blob | undefined} [tar]
  * @property {import("./sequences.js").Sequences} [sequences] what a leader remembers from one opening to the next
+ * @property {Revisions} [revisions] likewise
  */
 
 /**
@@ -42,8 +45,8 @@ const UNCHECKED = 4;
 const OFFSET_MAX = 2n ** 64n - 1n;
 /** How many bytes of a file are exported or imported at a time. */
 const EXPORTED_BYTES = 4 << 20;
-/** The files of an export: segments, and the marks of their format or of an unfinished copy; see core/FORMAT.md. */
-const EXPORTED = /^((0|[1-9]\d*)\.(store|index)|proglog\.(format|unfinished))$/;
+/** The files of an export: segments, consumers, and the marks of their format or of an unfinished copy; see core/FORMAT.md. */
+const EXPORTED = /^((0|[1-9]\d*)\.(store|index)|proglog\.(consumers|format|unfinished))$/;
 /** Limit for a batch that is sent to a server, because it has to fit into memory. */
 const SHIPPED_BYTES_MAX = 1 << 30;
 
@@ -56,8 +59,7 @@ export class OpenLog {
   #synced;
   #sequences;
   #compressor;
-  /** Changes whenever records may have been removed. Random, so that it also differs between leaders. */
-  #revision = Math.random();
+  #revisions;
 
   /**
    * Opens the log in `files`, and takes ownership of them. Closes them if opening fails.
@@ -68,7 +70,7 @@ export class OpenLog {
    * @param {() => ExportedLog} open
    * @returns {Promise<OpenLog>}
    */
-  static async open({ name, options, tar, sequences }, files, sourceFiles, open) {
+  static async open({ name, options, tar, sequences, revisions = new Revisions() }, files, sourceFiles, open) {
     try {
       if (tar) {
         await importTar(files, name, tar);
@@ -79,7 +81,7 @@ export class OpenLog {
       await sources.settle(log);
       // Erase bytes left by an interrupted removal, or by earlier package versions, which did not erase.
       tryErase(() => files.directory.eraseLeftovers());
-      return new OpenLog(name, files, open, log, sources, options, sequences);
+      return new OpenLog(name, files, open, log, sources, options, sequences, revisions);
     } catch (error) {
       await files.close();
       throw error;
@@ -94,10 +96,12 @@ export class OpenLog {
    * @param {Sources} sources
    * @param {OpenCall["options"]} options
    * @param {OpenCall["sequences"]} sequences
+   * @param {Revisions} revisions
    */
-  constructor(name, files, open, log, sources, options, sequences) {
+  constructor(name, files, open, log, sources, options, sequences, revisions) {
     const { durability = "synced" } = options;
     this.#sequences = sequences;
+    this.#revisions = revisions;
     this.#name = name;
     this.#files = files;
     this.#open = open;
@@ -110,7 +114,7 @@ export class OpenLog {
 
   get offsets() {
     const { lowestOffset, nextOffset, durableOffset } = this.#log;
-    return { lowestOffset, nextOffset, durableOffset, revision: this.#revision };
+    return { lowestOffset, nextOffset, durableOffset, revision: this.#revisions.current };
   }
 
   /**
@@ -180,7 +184,7 @@ export class OpenLog {
 
   /** Returns the revision. A caller also uses it to get the current offsets, which come with every answer. */
   look() {
-    return this.#revision;
+    return this.#revisions.current;
   }
 
   /** @param {bigint} offset */
@@ -217,7 +221,7 @@ export class OpenLog {
 
   /** @param {bigint} offset */
   redact(offset) {
-    this.#revision = Math.random();
+    this.#revisions.advance();
     return this.#change(() => {
       try {
         return this.#log.redact(offset);
@@ -244,12 +248,57 @@ export class OpenLog {
 
   /** @param {object} options */
   async compact(options) {
+    this.#revisions.advance();
     return reported(await this.#remove(() => this.#log.compact(options)));
   }
 
   /** @param {import("./base.js").Retention} retention */
   enforceRetention(retention) {
     return this.#trim(() => this.#log.enforceRetention(retention));
+  }
+
+  /** @param {string} name */
+  openConsumer(name) {
+    return this.#change(() => this.#log.openConsumer(name));
+  }
+
+  /** @param {string} name @param {import("./progress.js").Progress} progress */
+  checkConsumer(name, progress) {
+    return checkProgress(this.#log, this.#revisions, name, progress);
+  }
+
+  /** @param {string} name @param {import("./progress.js").Progress} progress */
+  commit(name, progress) {
+    return this.#change(() => commitProgress(this.#log, this.#revisions, name, progress));
+  }
+
+  /** @param {bigint} from */
+  findDamaged(from) {
+    return findDamaged(this.#log, from);
+  }
+
+  consumers() {
+    return reported(this.#log.consumers());
+  }
+
+  /** @param {string} name */
+  removeConsumer(name) {
+    return this.#change(() => this.#log.removeConsumer(name));
+  }
+
+  /**
+   * Returns whether the record before `offset` has this checksum. Throws if that record is gone or damaged.
+   *
+   * @param {bigint} offset
+   * @param {bigint} checksum
+   */
+  checkPosition(offset, checksum) {
+    try {
+      return this.#log.checkPosition(offset, checksum);
+    } catch (error) {
+      if (error instanceof ProglogError && error.kind === "OffsetOutOfRange" && offset > this.#log.lowestOffset) return false;
+      throw error;
+    }
   }
 
   diskBytes() {
@@ -279,7 +328,7 @@ export class OpenLog {
     return directory.readFile(name, position, bytes);
   }
 
-  /** Returns the log's segments as a tar archive. */
+  /** Returns the log's segments and consumers as a tar archive. */
   async export() {
     await this.sync();
     const last = this.segments().at(-1);
@@ -304,8 +353,9 @@ export class OpenLog {
     const before = this.#log.nextOffset;
     // `free` ignores errors. The failed write was already reported.
     this.#log.free();
-    this.#revision = Math.random();
+    this.#revisions.advance();
     this.#log = this.#open();
+    this.#revisions.advance(this.#log.nextOffset);
     if (this.#sources.isUsed && this.#log.nextOffset < before) await this.#sources.renew(this.#log);
   }
 
@@ -348,7 +398,7 @@ export class OpenLog {
     let frames = this.readBatch(first, bytesMax);
     for (;;) {
       const { reached, ...shipment } = wholeBatches(frames, first, end, bytesMax);
-      if (shipment.next > first) return { ...shipment, isLast: false, revision: this.#revision };
+      if (shipment.next > first) return { ...shipment, isLast: false, revision: this.#revisions.current };
       // No whole batch yet, so read more. If a truncation cut the batch short, only the next batch shows where it ends.
       if (reached >= end || frames.length >= SHIPPED_BYTES_MAX) return nothing;
       const more = this.readBatch(reached, Math.max(bytesMax, frames.length));
@@ -393,9 +443,16 @@ export class OpenLog {
 
   /**
    * @template T
-   * @param {() => T} call a call that may remove records at the end of the log
+   * @param {() => T} truncate a call that may remove records at the end of the log
    */
-  async #cut(call) {
+  async #cut(truncate) {
+    const call = () => {
+      try {
+        return truncate();
+      } finally {
+        this.#revisions.advance(this.#log.nextOffset);
+      }
+    };
     if (!this.#sources.isUsed) return this.#remove(call);
     await this.sync();
     await this.#sources.cutting(this.#log.nextOffset);
@@ -408,7 +465,9 @@ export class OpenLog {
   /** @param {() => void} call a call that may remove the oldest segments */
   #trim(call) {
     const { lowestOffset } = this.#log;
-    return this.#remove(call, () => this.#log.lowestOffset > lowestOffset);
+    const hasRemoved = () => this.#log.lowestOffset > lowestOffset;
+    // Most calls remove nothing, and readers then keep what they have read ahead.
+    return this.#remove(call, hasRemoved).finally(() => hasRemoved() && this.#revisions.advance());
   }
 
   /**
@@ -417,7 +476,6 @@ export class OpenLog {
    * @param {() => boolean} [hasRemoved] avoids a needless erasure, which reads all free space
    */
   #remove(call, hasRemoved = () => true) {
-    this.#revision = Math.random();
     return this.#change(() => {
       const result = call();
       if (hasRemoved()) tryErase(() => this.#files.directory.erase());

@@ -64,7 +64,7 @@ import { camelCase } from "./error.js";
  */
 
 /** The JSON fields that hold offsets, which may exceed 2^53. */
-const OFFSETS = ["base", "next", "segment", "first", "last"];
+const OFFSETS = ["base", "next", "segment", "first", "last", "offset", "lag"];
 /** Matches an offset field in JSON. Cannot match within a string, because quotes are escaped there. */
 const OFFSET = new RegExp(`([{,]"(?:${OFFSETS.join("|")})":)(\\d+)`, "g");
 

@@ -2,11 +2,14 @@
 
 import { toProglogError } from "./error.js";
 
+/** How long a lock may outlast the page that held it, as after a reload. */
+const RELEASED_WITHIN_MS = 1000;
+
 /**
  * Returns the name of a lock or a channel. Encodes the log's name, so that no two logs share a lock.
  *
  * @param {string} name of the log
- * @param {"tab" | "worker" | "files" | "ship" | "kept" | "left"} [what]
+ * @param {"tab" | "worker" | "files" | "ship" | "kept" | "left" | "consumer"} [what]
  * @param {string} [id]
  */
 export function scope(name, what, id) {
@@ -32,6 +35,21 @@ export function hold(lock) {
       return new Promise((/** @type {(value: void) => void} */ release) => resolve(release));
     });
     held.catch((error) => reject(toProglogError(error)));
+  });
+}
+
+/**
+ * Like `hold`, but returns undefined if the lock is still held elsewhere after a short wait.
+ *
+ * @param {string} lock
+ * @returns {Promise<(() => void) | undefined>}
+ */
+export function holdIfFree(lock) {
+  return new Promise((resolve, reject) => {
+    const keep = (/** @type {Lock | null} */ held) => (held ? new Promise((/** @type {(value: void) => void} */ release) => resolve(release)) : resolve(undefined));
+    // Try once more without waiting, because a busy browser can time out even on a free lock.
+    const again = () => navigator.locks.request(lock, { ifAvailable: true }, keep);
+    navigator.locks.request(lock, { signal: AbortSignal.timeout(RELEASED_WITHIN_MS) }, keep).catch(again).catch((error) => reject(toProglogError(error)));
   });
 }
 

@@ -9,6 +9,7 @@ import { checkFiles, serve } from "./leading.js";
 import { openFile } from "./open_file.js";
 import { OpenLog } from "./open_log.js";
 import { RestingLog } from "./resting_log.js";
+import { Revisions } from "./revisions.js";
 import { scope } from "./scope.js";
 import { Sequences } from "./sequences.js";
 
@@ -19,7 +20,7 @@ serve({
   remove: deleteLog,
   async open(call, module, enter) {
     const { name, options } = call;
-    const sequences = new Sequences();
+    const [sequences, revisions] = [new Sequences(), new Revisions()];
     /** @param {boolean} isFirst */
     const open = async (isFirst) => {
       const leave = await enter();
@@ -28,7 +29,7 @@ serve({
         const files = await Files.open(module.then(() => Directory), name);
         const [exports, tar] = [await module, isFirst ? call.tar : undefined];
         files.checkMemory = (bytes) => checkMemory(exports, bytes);
-        return { log: await OpenLog.open({ ...call, tar, sequences }, files, sourceFilesIn(files.handle), () => new ExportedLog(exports, name, options)), leave };
+        return { log: await OpenLog.open({ ...call, tar, sequences, revisions }, files, sourceFilesIn(files.handle), () => new ExportedLog(exports, name, options)), leave };
       } catch (error) {
         leave();
         throw error;

@@ -590,7 +590,7 @@ test("what is given may change once a call has begun", async () => {
       return appends.map(() => ({ offset: 0n }));
     },
   }));
-  const tab = new LogBase(calls, "synced", true);
+  const tab = new LogBase(calls, "synced", true, async () => undefined);
   const waits = tab.append("a", { producer: { id, sequence: 6n } });
   id[0] = 3;
   await waits;

@@ -33,7 +33,7 @@ const NOT_COPIED = /^(\d+\.proglog\.deleted|sources-\d|proglog\.(lock|outbox))$/
 /** Read limit for the files that sources.js writes. Valid files are always smaller. */
 const SOURCES_BYTES_MAX = 1 << 20;
 /** The names of a log's files, and of files that an interrupted operation can leave; see core/FORMAT.md. */
-const OWN = /^((0|[1-9]\d*)\.((store|index)(\.cut|\.rewritten|\.next)?|prepared|proglog\.deleted)|sources-\d|proglog\.(lock|outbox|format|format\.cut))$/;
+const OWN = /^((0|[1-9]\d*)\.((store|index)(\.cut|\.rewritten|\.next)?|prepared|proglog\.deleted)|sources-\d|proglog\.(lock|outbox|(format|consumers)(\.cut)?))$/;
 /** A marker file that exists while a directory is still being copied. */
 const UNFINISHED = "proglog.unfinished";
 
