@@ -192,7 +192,7 @@ test("in Node.js: a directory that the program opens", async () => {
 });
 
 test("what the manual shows can be done, and is as large as it says", async () => {
-  assert.equal(SHOWN.length, 25);
+  assert.equal(SHOWN.length, 28);
   const [start = "", more = "", node = ""] = SHOWN;
   const app = newApp("shown", `${start}\nglobalThis.outcome = \`\${offset} \${record.key.length} \${log.nextOffset}\`;`);
   await bundle(app, ["main.js"]);
@@ -325,6 +325,10 @@ await (await Replica.open("https://logs.example/v1/stream/list", { directory: ".
 const options: Options = { segmentBytesMax: 1 << 20, lock: true };
 const log: Log = await Log.open("./orders", options);
 const first: bigint | undefined = (await log.read(await log.append(new Uint8Array(3))))?.offset;
+{
+  await using consumer = await log.consumer("uploader");
+  const offset: bigint | undefined = (await consumer.tryNext())?.offset;
+}
 await log.close();
 console.log(first, ProglogError.name);
 // @ts-expect-error persist exists only in browsers

@@ -1,9 +1,12 @@
 // Tests a log that is open in several tabs of a real Chromium.
 
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { after, afterEach, before, test } from "node:test";
 
+import { seeded } from "./order.js";
 import { Scratch } from "./program.js";
+import { FIRST_SEED } from "./seeds.js";
 import { IN_CHROMIUM, Site, until, valuesIn as values } from "./site.js";
 
 /** @typedef {import("playwright-core").Page} Page */
@@ -580,3 +583,60 @@ for (const isShared of [true, false]) {
     assert.deepEqual(offsets, [0n, 1n]);
   });
 }
+
+test("the manual's consumer skips nothing through 50 kills, and repeats only what it had not committed", IN_CHROMIUM, async () => {
+  const [, manual] = /^```js\n(const uploader = .*?)^```/ms.exec(readFileSync(new URL("../docs/log.md", import.meta.url), "utf8")) ?? assert.fail();
+  const random = seeded(FIRST_SEED);
+  const kills = { crash: 0, close: 0, worker: 0 };
+  /** The offset that must be uploaded next, and how often one was repeated. */
+  let [next, repeats] = [0, 0];
+  /** @type {string[]} */
+  const wrong = [];
+  /** @type {Page | undefined} */
+  let page;
+  let isFirstOfRun = false;
+  let uploaded = () => {};
+  const start = async () => {
+    const own = await site.newPage();
+    await own.route("**/orders", (route) => {
+      if (own !== page) return;
+      const offset = Number(route.request().postData());
+      // An upload shows that the commit before it has returned, so only the very last record may be repeated.
+      if (isFirstOfRun && offset === next - 1) repeats++;
+      else if (offset !== next++) wrong.push(`${offset} instead of ${next - 1}`);
+      isFirstOfRun = false;
+      route.fulfill().then(uploaded, () => {});
+    });
+    await open(own, "killed");
+    [page, isFirstOfRun] = [own, true];
+    await run(own, `{ if (log.nextOffset === 0n) await log.appendBatch(Array.from({ length: 10_000 }, (_, n) => String(n))); }`);
+    const failed = run(own, `{ ${manual} }`).catch((error) => own === page && Promise.reject(error));
+    return { own, failed };
+  };
+  let running = await start();
+  for (let n = 0; n < 50; n++) {
+    const { own, failed } = running;
+    for (const end = next + 1 + random(5); next < end; ) await Promise.race([failed, new Promise((resolve) => (uploaded = () => resolve(0)))]);
+    // This delay chooses the moment of the kill.
+    await new Promise((resolve) => setTimeout(resolve, random(12)));
+    const how = /** @type {const} */ (["crash", "close", "worker"])[random(3)] ?? "crash";
+    kills[how]++;
+    if (how === "worker") {
+      await run(own, "worker.terminate()");
+      continue;
+    }
+    const session = await site.session(own);
+    const ended = new Promise((resolve) => own.once("crash", resolve).once("close", resolve));
+    failed.catch(() => {});
+    if (how === "crash") session.send("Page.crash").catch(() => {});
+    else void own.close();
+    await ended;
+    page = undefined;
+    await own.close();
+    running = await start();
+  }
+  for (const end = next + 1; next < end; ) await Promise.race([running.failed, new Promise((resolve) => (uploaded = () => resolve(0)))]);
+  page = undefined;
+  console.log(`Kills ${JSON.stringify(kills)}: ${next} records uploaded, ${repeats} repeated, ${wrong.length} out of order`);
+  assert.deepEqual(wrong, []);
+});
