@@ -20,7 +20,8 @@ use crate::{Position, Retention};
 /// the records that it had not committed, and skips none.
 ///
 /// Two errors tell it that records were removed, also while it was not in use. Each is returned once, and the consumer
-/// then continues by itself. Like a record, the error comes again in the next run unless you commit after it.
+/// then continues by itself. Like a record, the error comes again in the next run unless you commit after it. A run is
+/// told only about the last commit: it does not learn of truncated records that an earlier run had read but not committed.
 ///
 /// * [`Error::Truncated`]: the log was truncated or reset below the consumer's offset. Undo the records from `next` on.
 ///   The consumer continues there. If a crash has interrupted the truncation, some of these records may come again.
@@ -46,7 +47,7 @@ impl<B: Backend> Log<B> {
     /// # Errors
     ///
     /// [`Error::ConsumerInUse`] until the earlier `Consumer` with this name is dropped; [`Error::InvalidArgument`];
-    /// [`Error::Io`], also if the disk has no space for a new consumer; [`Error::ReadOnly`], [`Error::Poisoned`],
+    /// [`Error::Io`], also if the disk has no space for a new consumer, which may then exist or not; [`Error::ReadOnly`], [`Error::Poisoned`],
     /// [`Error::Closed`].
     ///
     /// # Example
@@ -109,7 +110,9 @@ impl<B: Backend> Log<B> {
     pub fn remove_consumer(&self, name: &str) -> Result<bool> {
         self.shared.status.check_owner()?;
         let _claim = self.shared.consumers.claims.claim(name)?;
+        let removing = self.shared.truncator.lock();
         let existed = self.shared.consumers.remove(name)?;
+        drop(removing);
         self.shared.remove_consumed();
         Ok(existed)
     }
@@ -229,7 +232,7 @@ impl<B: Backend> Subscription<B> {
     #[cold]
     fn continue_after(&mut self, error: &Error) {
         if let Some(offset) = offset_after_removal(error) {
-            self.seek(offset);
+            self.continue_at(offset);
         }
     }
 
@@ -242,7 +245,7 @@ impl<B: Backend> Subscription<B> {
         shared.sync_commits()?;
         if shared.segments.list().lowest() > lowest {
             // What was read ahead may keep the disk space of a removed segment.
-            self.seek(self.offset());
+            self.drop_read_ahead();
         }
         Ok(())
     }

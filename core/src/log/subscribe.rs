@@ -225,6 +225,15 @@ impl<B: Backend> Subscription<B> {
         &self.truncation
     }
 
+    /// Like [`Subscription::seek`] on a writable log, but a later truncation is still reported.
+    pub(super) fn continue_at(&mut self, offset: Offset) {
+        (self.next, self.ended) = (offset, false);
+    }
+
+    pub(super) fn drop_read_ahead(&mut self) {
+        self.chunk = None;
+    }
+
     /// Checks that the log has the offsets below the next one, which count as passed, and remembers their records.
     fn note_start(&mut self) -> Result<(), BoxedError> {
         let shared = &*self.shared;

@@ -99,7 +99,10 @@ impl<S: Storage> Session<S> {
 }
 
 fn unknown_how() -> Box<Failure> {
-    Error::InvalidArgument("`how` is unknown; give 0, 1 or 2".to_owned()).into()
+    Error::InvalidArgument(
+        "`how` is unknown; give 0, 1 or 2, to which `limit_disk` lets you add 4".to_owned(),
+    )
+    .into()
 }
 
 /// Adds the retention to a log's options, and the host's clocks if it has an age limit.

@@ -20,14 +20,11 @@ use super::unfinished::{Unfinished, failed, parent_of};
 use crate::{
     Error, GapCause, Log, Offset, Options, Result,
     error::BoxedError,
-    file_names::{
-        COMPRESSED_FORMAT, CONSUMERS_FILE, CURSOR_FILES, FORMAT_FILE, index_base, index_name,
-        store_base, store_name,
-    },
+    file_names::{COMPRESSED_FORMAT, FORMAT_FILE, index_base, index_name, store_base, store_name},
     format::{ENTRY_BYTES, encode_entry},
     index::{Index, LONE_ENTRY_BYTES_MAX},
     log::shared::{
-        consumers::consumers_for_copy,
+        consumers::files_for_copy,
         recover::Listing,
         retries::{Retries, is_transient},
         segments::SegmentEntry,
@@ -119,19 +116,7 @@ impl Unfinished {
     ///
     /// [`Error::Io`].
     pub fn cursors(source: &Path, end: Offset) -> Result<Vec<(&'static str, Vec<u8>)>> {
-        let mut files = Vec::new();
-        for name in CURSOR_FILES {
-            match fs::read(source.join(name)) {
-                Ok(contents) if name == CONSUMERS_FILE => {
-                    files.push((name, consumers_for_copy(contents, end)));
-                }
-                // Opening the copy lowers the outbox's cursor.
-                Ok(contents) => files.push((name, contents)),
-                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                Err(e) => return Err(failed("copy", &source.join(name), e).into()),
-            }
-        }
-        Ok(files)
+        Ok(files_for_copy(&FsBackend::inspect(source)?, end)?)
     }
 
     /// Copies the log in `source` like [`Log::snapshot`], replacing any log in `directory`. `directory` must be an

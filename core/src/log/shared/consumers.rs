@@ -12,8 +12,6 @@ use std::{
 };
 
 use self::table::Table;
-#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-pub(crate) use self::table::consumers_for_copy;
 pub use self::{claims::Claims, table::Progress};
 use super::{
     cursor::CursorFile, directory::Directory, outbox::Outbox, segments::Segments,
@@ -76,11 +74,14 @@ impl<B: Backend> Consumers<B> {
         lock(&self.cursors).table = Table::decode(&contents);
         // The log is shorter than a cursor if it has lost records, or a crash has interrupted a reset.
         self.before_truncation(self.segments.list().next_offset())?;
-        // Write the cursors again: those in the page cache may not be durable, or one of their slots may be damaged.
-        let _ = self.change(|table| {
-            table.consumers().for_each(|it| it.writes_due = 1);
-            Ok(())
-        });
+        // Write all used places again: those in the page cache may not be durable, or one of their slots may be damaged.
+        for entry in lock(&self.cursors)
+            .table
+            .iter_mut()
+            .flat_map(|it| &mut it.0)
+        {
+            entry.writes_due = (entry.cursor.is_allocated() || !entry.name.is_empty()).into();
+        }
         match self.store() {
             // The log must open on a full disk.
             Err(e) if e.needs_space() => Ok(()),
@@ -244,6 +245,21 @@ impl<B: Backend> Consumers<B> {
         let damaged = io::Error::new(io::ErrorKind::InvalidData, advice);
         self.file.failed("read", self.directory.backend(), damaged)
     }
+}
+
+/// Returns the names and contents of the files with cursors, for a copy of the log that ends at `end`.
+#[cfg(not(target_family = "wasm"))]
+pub(crate) fn files_for_copy(
+    backend: &impl Backend,
+    end: Offset,
+) -> Result<Vec<(&'static str, Vec<u8>)>, BoxedError> {
+    let consumers = table::for_copy(Table::file().read(backend)?, end);
+    // Opening the copy lowers the outbox's cursor.
+    let outbox = super::outbox::OutboxState::file().read(backend)?;
+    let files = crate::file_names::CURSOR_FILES
+        .into_iter()
+        .zip([consumers, outbox]);
+    Ok(files.filter(|it| !it.1.is_empty()).collect())
 }
 
 /// Ends a round of writes when it is dropped, even in a panic.

@@ -12,7 +12,10 @@ use crate::{
     error::BoxedError,
     file_names::CUT_SUFFIX,
     segment::sync_directory,
-    storage::{Access, Backend, BackendFile, unreadable::read_around},
+    storage::{
+        Access, Backend, BackendFile,
+        unreadable::{read_around, unreadable},
+    },
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
@@ -135,14 +138,21 @@ impl CursorFile {
         Slot { position, bytes }
     }
 
-    /// Returns the file's contents, or nothing if it is missing. A bad sector reads as invalid slots.
+    /// Returns the file's contents, or nothing if it is missing. A bad sector reads as invalid slots. But if both slots
+    /// of a cursor cannot be read, this fails, because the disk may deliver them later.
     pub(crate) fn read(&self, backend: &impl Backend) -> Result<Vec<u8>, BoxedError> {
         let read = || {
             let file = backend.open(self.name, Access::Read)?;
             let bytes_max = self.position(self.places_max);
             let bytes = usize::try_from(file.len()?).map_or(bytes_max, |it| it.min(bytes_max));
             let mut contents = vec![0; bytes];
-            let bytes = read_around(&file, &mut contents, 0, |_| ())?;
+            let mut bad = Vec::new();
+            let bytes = read_around(&file, &mut contents, 0, |at| {
+                bad.push(at / (2 * BLOCK_BYTES as u64))
+            })?;
+            if bad.array_windows().any(|[a, b]| a == b) {
+                return Err(unreadable());
+            }
             contents.truncate(bytes);
             io::Result::Ok(contents)
         };

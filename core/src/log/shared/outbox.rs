@@ -8,7 +8,7 @@ use std::sync::{Arc, TryLockError};
 pub use self::source::{Receipt, SourceId};
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 pub(crate) use self::state::OUTBOX_BYTES;
-use self::state::OutboxState;
+pub(super) use self::state::OutboxState;
 use super::{cursor::Cursor, directory::Directory, segments::Segments, subscribers::Postponed};
 use crate::{
     Error, Offset, Result,
@@ -141,9 +141,11 @@ impl<B: Backend> Outbox<B> {
 
     /// Makes the outbox durable. Returns `false` if the log was never shipped.
     pub(crate) fn store_if_shipped(&self) -> Result<bool, BoxedError> {
-        let is_shipped = self.lock().is_some();
-        is_shipped.then(|| self.update(|_| ())).transpose()?;
-        Ok(is_shipped)
+        let Some(outbox) = &mut *self.lock() else {
+            return Ok(false);
+        };
+        (self.directory).write_retryable(|backend| outbox.store(backend))?;
+        Ok(true)
     }
 
     /// Gives the records from `next` on a new source, if the log has ever been shipped. The caller holds the writer.

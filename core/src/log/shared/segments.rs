@@ -64,7 +64,12 @@ impl<B: Backend> Segments<B> {
     /// Fails if other files have taken the log's place, as in a restore. Its cursors say nothing about those.
     pub(crate) fn check_in_place(&self) -> Result<(), BoxedError> {
         let active = self.list().active().files().clone();
-        active.map_or(Ok(()), |it| it.check_in_place())
+        let is_listed = |it: &SegmentFiles<B::File>| it.base() >= self.list().lowest();
+        match active.map(|it| (it.check_in_place(), it)) {
+            // The log itself may have ended and removed the segment meanwhile.
+            Some((Err(e), active)) if is_listed(&active) => Err(e),
+            _ => Ok(()),
+        }
     }
 
     pub(crate) fn unsealed(&self) -> &UnsealedSegments<B> {

@@ -239,8 +239,8 @@ impl<B: Backend> Truncator<B> {
         let backend = self.directory.begin_write()?;
         let copy = self.copy_for_cut(&backend, &mut writer, &list, kept)?;
         require_unheld(&*backend, &list.bases()[untouched..])?;
+        self.consumers.before_truncation(next)?;
         self.directory.write(|_| {
-            self.consumers.before_truncation(next)?;
             self.truncate_to(&mut writer, &list, next, gap, ends_at, copy)?;
             self.consumers.outbox().renew_source(next)
         })?;
@@ -364,6 +364,7 @@ impl<B: Backend> Truncator<B> {
         // Seal the segments that are not sealed yet. Otherwise a crash could leave a torn segment with others after it.
         leader.seal_all()?;
         self.directory.end_snapshot()?;
+        (self.consumers).before_truncation(self.directory.options().initial_offset)?;
         (self.directory).write(|backend| self.replace_all_segments(backend, &mut writer))?;
         self.remove_kept(&|_| true)
     }
@@ -374,7 +375,6 @@ impl<B: Backend> Truncator<B> {
         writer: &mut WriterState<B>,
     ) -> Result<(), BoxedError> {
         let first = self.directory.options().initial_offset;
-        self.consumers.before_truncation(first)?;
         let closed = self.segments.close_sealed();
         let list = self.segments.list_owned();
         self.status.subscribers().notify_truncated(first);

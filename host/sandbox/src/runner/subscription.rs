@@ -218,6 +218,12 @@ impl Follower {
         &self.cursor.truncations
     }
 
+    /// Like [`Follower::seek`] on a writable log, but a later truncation is still reported.
+    pub(crate) fn continue_at(&mut self, offset: Offset) {
+        self.cursor.seek(offset);
+        self.ended = false;
+    }
+
     pub(crate) fn seek(&mut self, to: Offset) {
         if to > self.offset() {
             self.cursor.truncations.take();

@@ -94,7 +94,7 @@ impl Subscription {
     #[cold]
     fn continue_after(&mut self, error: &Error) {
         if let Some(offset) = offset_after_removal(error) {
-            self.seek(offset);
+            self.0.continue_at(offset);
         }
     }
 }

@@ -144,9 +144,8 @@ impl Table {
 
 /// Returns the file of consumers for a copy of the log that ends at `end`. `contents` must have been read after the
 /// copy's first offset was known. Consumers that have gone on since then are put back to `end`.
-#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-#[must_use]
-pub(crate) fn consumers_for_copy(mut contents: Vec<u8>, end: Offset) -> Vec<u8> {
+#[cfg(not(target_family = "wasm"))]
+pub(super) fn for_copy(mut contents: Vec<u8>, end: Offset) -> Vec<u8> {
     let (file, table) = (Table::file(), Table::decode(&contents).unwrap_or_default());
     for (place, mut entry) in table.0.into_iter().enumerate() {
         let Progress { next, passed } = entry.progress();

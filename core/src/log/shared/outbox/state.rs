@@ -61,7 +61,7 @@ impl OutboxState {
         }
     }
 
-    fn file() -> CursorFile {
+    pub(crate) fn file() -> CursorFile {
         CursorFile::new(OUTBOX_FILE, BLOCK_BYTES, 1)
     }
 
