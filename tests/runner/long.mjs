@@ -25,9 +25,10 @@ export const LONG_RUST = [
   [/^proglog_sandbox::tests::concurrent::/, {}],
   [/^proglog_follow::model::/, { FOLLOW_MODEL_ROUNDS: 1000 }],
   [/^suites::(copies|repair|times|protobuf)::/, { COPIES_ROUNDS: 2000, REPAIR_ROUNDS: 4000, TIMES_ROUNDS: 500 }],
-  [/^suites::either_import::/, { IMPORTS_ROUNDS: 300 }],
+  [/^suites::either_import::/, { IMPORTS_ROUNDS: 300, CONSUMERS_ROUNDS: 100 }],
   [/^suites::(following|kill|readers|retries)::/, { FOLLOWING_SECONDS: 10, KILL_ROUNDS: 100, READERS_SECONDS: 10, RETRIES_RECORDS: 5000 }],
   [/^processes::(appends_of_threads_are_killed|.*_readers_beside_)/, { KILL_THREADS_ROUNDS: 50, TRUNCATED_SECONDS: 5 }],
+  [/^processes::a_consumer_is_killed/, { KILL_CONSUMER_ROUNDS: 1000 }],
   [/^cli::(append_and_read|append_files|exchange|journal_kills|serve_kills)::/, { FOLLOW_KILLS: 30, KILL_ROUNDS: 15 }],
 ];
 

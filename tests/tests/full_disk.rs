@@ -26,9 +26,9 @@ mod linux {
 
     use fastrand::Rng;
     use libtest_mimic::Trial;
-    use proglog::{Clock, Durability, Error, Log, NewRecord, Offset, Options};
+    use proglog::{Clock, Durability, Error, Log, NewRecord, Next, Offset, Options, Retention};
     use proglog_engine::{Engine, Mode};
-    use proglog_sandbox::WasmLog;
+    use proglog_sandbox::{WasmLog, sandboxed};
     use proglog_tests::{mounts, seeds};
     use tempfile::TempDir;
 
@@ -36,6 +36,38 @@ mod linux {
         let needed = "`unshare` of util-linux and either root with CAP_SYS_ADMIN or user namespaces (`unshare -rm true` \
                       has to work)";
         mounts::run(&["-m", "-rm"], needed, |_| trials())
+    }
+
+    /// Fills a queue's disk to the last byte, and drains it, several times. The two types of log share no trait.
+    macro_rules! a_queue_drains {
+        ($log:ty, $kind:expr) => {{
+            let disk = Disk::new($kind);
+            let options = Options::new().retention(Retention::new().remove_consumed(true));
+            let log = <$log>::open(disk.log(), options).unwrap();
+            let mut consumers = ["a", "b"].map(|name| log.consumer(name).unwrap());
+            for round in 0..3 {
+                let first = log.next_offset();
+                let e = (0..1000).find_map(|_| log.append(&[7; 50_000]).err());
+                let kind = e.map(|e| std::io::Error::from(e).kind());
+                assert_eq!(kind, Some(ErrorKind::StorageFull));
+                let offsets = first.0..log.next_offset().0;
+                assert!(offsets.end > first.0 + 40, "round {round}: {offsets:?}");
+                let filler = disk.fill();
+                for consumer in &mut consumers {
+                    for offset in offsets.clone() {
+                        let found = consumer.try_next().unwrap();
+                        assert!(matches!(found, Next::Record(it) if it.offset().0 == offset));
+                        consumer.commit().unwrap();
+                    }
+                }
+                log.append(&[7; 50_000]).unwrap();
+                for consumer in &mut consumers {
+                    assert!(matches!(consumer.try_next(), Ok(Next::Record(_))));
+                    consumer.commit().unwrap();
+                }
+                fs::remove_file(filler).unwrap();
+            }
+        }};
     }
 
     fn trials() -> Vec<Trial> {
@@ -92,6 +124,14 @@ mod linux {
                     }
                 }
             }
+            add(
+                "a_queue_drains::Native".to_owned(),
+                Box::new(move || a_queue_drains!(Log, disk)),
+            );
+            add(
+                "a_queue_drains::Wasm".to_owned(),
+                Box::new(move || a_queue_drains!(sandboxed::Log, disk)),
+            );
             add(
                 "a_failed_sync_in_time_poisons".to_owned(),
                 Box::new(move || a_failed_sync_in_time_poisons(disk)),

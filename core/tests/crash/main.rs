@@ -10,13 +10,14 @@
 )]
 
 mod check;
+mod consumers;
 mod held;
 mod outbox;
 mod sabotage;
 mod search;
 mod workload;
 
-use std::{ops::Range, time::Instant};
+use std::{ops::Range, panic::catch_unwind, time::Instant};
 
 use proglog::{
     Durability, Error, Log, Offset, Options,
@@ -105,6 +106,22 @@ fn seeded_outboxes_deliver_each_event_once() {
     let seeds = proglog_seeds::take(12 * proglog_seeds::variable("CRASH", "ROUNDS").unwrap_or(1));
     let stops: u64 = seeds.map(outbox::search).sum();
     assert!(stops > 500, "{stops} stops are too few");
+}
+
+#[test]
+fn seeded_consumers_skip_nothing() {
+    let seeds = proglog_seeds::take(12 * proglog_seeds::variable("CRASH", "ROUNDS").unwrap_or(1));
+    let stops: u64 = seeds.map(|seed| consumers::search(seed, None)).sum();
+    println!("{stops} stops, each with 4 sequels");
+    assert!(stops > 2000, "{stops} stops are too few");
+}
+
+#[test]
+fn the_model_of_consumers_notices_every_planted_bug() {
+    for bug in consumers::Planted::ALL {
+        let is_found = |seed| catch_unwind(|| consumers::search(seed, Some(bug))).is_err();
+        assert!((0..200).any(is_found), "{bug:?} was not found");
+    }
 }
 
 /// Repeats a case that a failed search printed. Without its variables, checks that an example can be repeated.

@@ -8,6 +8,7 @@ use std::{
     cell::Cell,
     collections::{BTreeSet, HashMap},
     io,
+    ops::Range,
 };
 
 use fastrand::Rng;
@@ -30,10 +31,10 @@ fn open(disk: &FaultBackend) -> Result<Log<FaultBackend>> {
 
 /// A disk that holds this many bytes.
 #[derive(Clone, Debug)]
-struct Limited(FaultBackend, u64);
+pub(crate) struct Limited(pub(crate) FaultBackend, pub(crate) u64);
 
 #[derive(Debug)]
-struct LimitedFile(FaultFile, Limited);
+pub(crate) struct LimitedFile(FaultFile, Limited);
 
 impl Backend for Limited {
     type File = LimitedFile;
@@ -92,6 +93,10 @@ impl BackendFile for LimitedFile {
 
     fn sync(&self) -> io::Result<()> {
         self.0.sync()
+    }
+
+    fn sync_and_compare(&self, bytes: Range<u64>) -> io::Result<bool> {
+        self.0.sync_and_compare(bytes)
     }
 }
 
@@ -299,7 +304,7 @@ impl World {
     }
 }
 
-fn event_in(value: &[u8]) -> u64 {
+pub(crate) fn event_in(value: &[u8]) -> u64 {
     str::from_utf8(value).unwrap().parse().unwrap()
 }
 

@@ -9,6 +9,7 @@ mod compaction;
 mod comparing_ahead;
 mod compression;
 mod concurrent_rewrites;
+mod consumers;
 mod cut_batches;
 mod damage_found;
 mod debug;

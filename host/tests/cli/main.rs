@@ -18,6 +18,7 @@ mod beside_server;
 mod client;
 mod compact;
 mod compress;
+mod consumers;
 mod copies;
 mod crowd;
 mod deployment;

@@ -4,6 +4,7 @@
 mod examples;
 #[cfg(target_os = "linux")]
 mod forks;
+mod kill_consumer;
 mod kill_threads;
 mod reads_wait_for_no_one;
 #[cfg(target_os = "linux")]
@@ -18,12 +19,14 @@ fn main() -> ExitCode {
     examples::run_child();
     #[cfg(target_os = "linux")]
     forks::run_child();
+    kill_consumer::run_child();
     kill_threads::run_child();
     reads_wait_for_no_one::run_child();
     #[cfg(target_os = "linux")]
     settings::run_child();
     truncated::run_child();
     let mut trials = kill_threads::trials();
+    trials.extend(kill_consumer::trials());
     trials.extend(reads_wait_for_no_one::trials());
     #[cfg(target_os = "linux")]
     trials.extend(forks::trials().chain(settings::trials()));

@@ -11,6 +11,7 @@ mod native {
     use proglog as api;
 
     mod behaviour;
+    mod consumers;
     mod readers;
     pub(super) mod transcript;
 }
@@ -20,6 +21,7 @@ mod sandboxed {
     use proglog_sandbox::sandboxed as api;
 
     mod behaviour;
+    mod consumers;
     mod readers;
     pub(super) mod transcript;
 }

@@ -13,11 +13,12 @@ use fastrand::Rng;
 use futures_lite::future::block_on;
 
 use super::api::{
-    AppendOptions, Clock, Drafts, Durability, Gap, GapCause, Header, Log, NewRecord, Offset,
-    Options, Retention, maintain::Compaction,
+    AppendOptions, Clock, Consumer, Drafts, Durability, Gap, GapCause, Header, Log, NewRecord,
+    Offset, Options, Position, Retention, maintain::Compaction,
 };
 
 const STEPS: usize = 250;
+const NAMES: [&str; 3] = ["a", "b", ""];
 const NOW_MS: u64 = 1_800_000_000_000;
 
 pub(crate) fn of_random_calls(rng: &mut Rng) -> Vec<String> {
@@ -31,11 +32,12 @@ pub(crate) fn of_random_calls(rng: &mut Rng) -> Vec<String> {
     let open = || Log::open(&directory, options.clone()).unwrap();
     let mut log = open();
     let mut subscription = log.subscribe(Offset(0));
+    let mut consumers = [None, None];
     let mut lines = Vec::new();
     for _ in 0..STEPS {
         // Whether a log remembers a producer whose records were removed depends on when it first needed the producers.
         lines.push(describe("producer_last", log.producer_last("p")));
-        let line = match rng.u8(..40) {
+        let line = match rng.u8(..50) {
             0..5 => describe("try_next", (subscription.try_next(), subscription.offset())),
             5 => {
                 subscription.seek(any_offset(&log, rng));
@@ -45,6 +47,8 @@ pub(crate) fn of_random_calls(rng: &mut Rng) -> Vec<String> {
                 lines.push(describe("close", log.clone().close()));
                 lines.extend((0..4).map(|_| call(&log, &options, rng)));
                 lines.extend(subscription.by_ref().map(|it| describe("next", it)));
+                lines.push(consume(&log, &mut consumers, rng));
+                consumers = [None, None];
                 drop((log, subscription));
                 lines.extend(rng.bool().then(|| damage(&directory, &options, rng)));
                 log = open();
@@ -56,6 +60,7 @@ pub(crate) fn of_random_calls(rng: &mut Rng) -> Vec<String> {
                 let reader = Log::open_read_only(&directory, options.clone()).unwrap();
                 describe("read-only", call(&reader, &options, rng))
             }
+            8..18 => consume(&log, &mut consumers, rng),
             _ => call(&log, &options, rng),
         };
         lines.push(format!(
@@ -130,6 +135,30 @@ fn any_offset(log: &Log, rng: &mut Rng) -> Offset {
     Offset(rng.u64(log.lowest_offset().0.saturating_sub(2)..log.next_offset().0 + 3))
 }
 
+/// Makes a call of one of the consumers, or opens it.
+fn consume(log: &Log, consumers: &mut [Option<Consumer>; 2], rng: &mut Rng) -> String {
+    let who = rng.usize(..consumers.len());
+    let Some(consumer) = &mut consumers[who] else {
+        let opened = log.consumer(NAMES[who]);
+        return describe(
+            "consumer",
+            opened.map(|it| consumers[who].insert(it).offset()),
+        );
+    };
+    match rng.u8(..10) {
+        0 => describe("drop", consumers[who].take()),
+        1 => {
+            consumer.seek(any_offset(log, rng));
+            describe("seek", consumer)
+        }
+        2..5 => describe("commit", (consumer.commit(), log.consumers())),
+        _ => describe(
+            "consume",
+            [(); 3].map(|()| (consumer.try_next(), consumer.offset())),
+        ),
+    }
+}
+
 fn call(log: &Log, options: &Options, rng: &mut Rng) -> String {
     let (at, other) = (any_offset(log, rng), any_offset(log, rng));
     let value = vec![b'v'; [0, 5, 60, 600][rng.usize(..13) / 4]];
@@ -154,8 +183,11 @@ fn call(log: &Log, options: &Options, rng: &mut Rng) -> String {
         drafts.write(&mut bytes);
         bytes
     });
-    let retention = Retention::new().bytes_max(rng.u64(1000..6000));
-    match rng.u8(..60) {
+    let retention = Retention::new()
+        .bytes_max(rng.u64(1000..6000))
+        .remove_consumed(rng.bool());
+    let name = NAMES[rng.usize(..NAMES.len())];
+    match rng.u8(..64) {
         0..10 => describe("append_with", log.append_with(record, how)),
         10..18 => describe("append_batch_with", log.append_batch_with(batch, how)),
         18..22 => describe(
@@ -220,6 +252,16 @@ fn call(log: &Log, options: &Options, rng: &mut Rng) -> String {
             "verify",
             log.verify().map(|it| Vec::from_iter(it.damage().cloned())),
         ),
+        59 => describe("consumer", log.consumer(name)),
+        60 => describe("consumers", log.consumers()),
+        61 => describe("remove_consumer", log.remove_consumer(name)),
+        62 => {
+            let position = log.read(at).map(|it| Position::after(&it));
+            describe(
+                "resume",
+                position.and_then(|it| Ok((it, log.resume(it)?.offset()))),
+            )
+        }
         _ => describe("check_poisoned", log.check_poisoned()),
     }
 }

@@ -1,0 +1,278 @@
+//! Consumers beside shipping, on full and damaged disks, and in copies. `tests/tests/suites/either_import/consumers.rs`
+//! has the behaviour that all engines share.
+
+use std::{fs, io, thread};
+
+use proglog::{
+    Consumer, Durability, Error, Log, Next, Offset, Options, Result, Retention,
+    storage::{Access, Backend, BackendFile},
+    testing::{Fault, FaultBackend},
+};
+use tempfile::tempdir;
+
+const FILE: &str = "proglog.consumers";
+const OUTBOX: &str = "proglog.outbox";
+
+/// Each segment holds two records.
+fn options() -> Options {
+    Options::new().index_bytes_max(24)
+}
+
+fn queue() -> Options {
+    options().retention(Retention::new().remove_consumed(true))
+}
+
+fn log_of(records: u64, options: Options) -> Result<(FaultBackend, Log<FaultBackend>)> {
+    let disk = FaultBackend::new();
+    let log = Log::open_on(disk.clone(), options)?;
+    (0..records).try_for_each(|_| log.append("event").map(drop))?;
+    Ok((disk, log))
+}
+
+fn commit_after<B: Backend>(consumer: &mut Consumer<B>, records: u64) -> Result<()> {
+    for _ in 0..records {
+        assert!(matches!(consumer.try_next()?, Next::Record(_)));
+    }
+    consumer.commit()
+}
+
+fn listed<B: Backend>(log: &Log<B>) -> Result<String> {
+    let each = log.consumers()?.into_iter();
+    Ok(Vec::from_iter(each.map(|it| format!("{} {}", it.name, it.offset))).join(", "))
+}
+
+fn ship(log: &Log<FaultBackend>) -> Result<u64> {
+    log.ship_with(|_, _| Ok(()))
+}
+
+fn flip(disk: &FaultBackend, position: usize) {
+    let byte = disk.get(FILE).unwrap()[position] ^ 0x10;
+    let file = disk.open(FILE, Access::Write).unwrap();
+    file.write_at(&[byte], position as u64).unwrap();
+}
+
+fn fill(disk: &FaultBackend) {
+    disk.fail(disk.operations(), Fault::Full);
+    assert!(disk.open("other", Access::Create).is_err());
+}
+
+fn has_kind<T>(result: &Result<T>, kind: io::ErrorKind) -> bool {
+    matches!(result, Err(Error::Io { source, .. }) if source.kind() == kind)
+}
+
+#[test]
+fn shipping_keeps_what_another_consumer_has_not_committed() -> Result<()> {
+    let (_, log) = log_of(7, options())?;
+    let mut slow = log.consumer("slow")?;
+    assert_eq!((ship(&log)?, log.lowest_offset()), (7, Offset(0)));
+    assert_eq!(listed(&log)?, "proglog.outbox 7, slow 0");
+    commit_after(&mut slow, 3)?;
+    assert_eq!(log.lowest_offset(), Offset(2));
+    drop(slow);
+    log.remove_consumer("slow")?;
+    assert_eq!(log.lowest_offset(), Offset(6));
+    Ok(())
+}
+
+#[test]
+fn a_queue_keeps_what_was_not_shipped_until_the_outbox_is_removed() -> Result<()> {
+    let (disk, log) = log_of(1, queue())?;
+    ship(&log)?;
+    (0..4).try_for_each(|_| log.append("event").map(drop))?;
+    commit_after(&mut log.consumer("a")?, 5)?;
+    assert_eq!(log.lowest_offset(), Offset(0));
+    assert!(log.remove_consumer(OUTBOX)? && !log.remove_consumer(OUTBOX)?);
+    assert_eq!(log.lowest_offset(), Offset(4));
+    assert_eq!(listed(&Log::open_on(disk.power_cut(0), queue())?)?, "a 5");
+    // Shipping begins again at the oldest record.
+    assert_eq!(ship(&log)?, 1);
+    Ok(())
+}
+
+#[test]
+fn the_outbox_is_in_use_during_a_delivery() -> Result<()> {
+    let (_, log) = log_of(1, options())?;
+    let nested = log.ship_with(|_, _| log.remove_consumer(OUTBOX).map(drop));
+    assert!(matches!(nested, Err(Error::ConsumerInUse { .. })));
+    Ok(())
+}
+
+#[test]
+fn a_queue_opens_and_drains_on_a_full_disk() -> Result<()> {
+    let (disk, log) = log_of(7, queue())?;
+    log.consumer("a")?;
+    fill(&disk);
+    commit_after(&mut log.consumer("a")?, 3)?;
+    assert_eq!(log.lowest_offset(), Offset(2));
+    drop(log);
+    let log = Log::open_on(disk.clone(), queue())?;
+    commit_after(&mut log.consumer("a")?, 4)?;
+    assert!(log.lowest_offset() >= Offset(6));
+    assert_eq!(listed(&Log::open_on(disk.power_cut(0), queue())?)?, "a 7");
+    Ok(())
+}
+
+#[test]
+fn a_new_consumer_on_a_full_disk_fails_alone() -> Result<()> {
+    // The ninth consumer begins a new pair of blocks.
+    for others in [0, 1, 8] {
+        let (disk, log) = log_of(3, options())?;
+        let old = (0..others).map(|n| log.consumer(&n.to_string()));
+        let old: Vec<_> = old.collect::<Result<_>>()?;
+        fill(&disk);
+        let new = log.consumer("new");
+        assert!(has_kind(&new, io::ErrorKind::StorageFull), "{new:?}");
+        for mut consumer in old {
+            commit_after(&mut consumer, 2)?;
+        }
+        assert_eq!(log.consumers()?.len(), others);
+        for state in [disk.killed(), disk.power_cut(0)] {
+            let mut found = Log::open_on(state, options())?.consumers()?;
+            // A half-written second slot counts as a damaged one, so the new consumer may exist after all.
+            found.retain(|it| it.name != "new");
+            assert_eq!(found, log.consumers()?);
+        }
+        disk.heal();
+        commit_after(&mut log.consumer("new")?, 3)?;
+        assert!(listed(&Log::open_on(disk.power_cut(0), options())?)?.ends_with("new 3"));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_flipped_byte_loses_at_most_the_last_commit() -> Result<()> {
+    let (disk, log) = log_of(3, options())?;
+    let mut consumer = log.consumer("a")?;
+    log.consumer("removed")?;
+    log.remove_consumer("removed")?;
+    commit_after(&mut consumer, 1)?;
+    commit_after(&mut consumer, 1)?;
+    log.close()?;
+    for position in 0..disk.get(FILE).unwrap().len() {
+        let disk = disk.killed();
+        flip(&disk, position);
+        let found = listed(&Log::open_on(disk, options())?)?;
+        let is_last_slot = (4096..4096 + 512).contains(&position);
+        let expected = if is_last_slot { "a 1" } else { "a 2" };
+        assert_eq!(found, expected, "byte {position}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_damaged_slot_does_not_hide_a_truncation() -> Result<()> {
+    for position in [0, 4096] {
+        let (disk, log) = log_of(3, options())?;
+        commit_after(&mut log.consumer("a")?, 3)?;
+        log.truncate_after(Offset(0))?;
+        log.append_batch(["new"; 2])?;
+        log.close()?;
+        flip(&disk, position);
+        let found = Log::open_on(disk, options())?.consumer("a")?.try_next();
+        assert!(matches!(found, Err(Error::Truncated { next, .. }) if next == Offset(1)));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_queue_that_has_lost_a_consumer_keeps_all_records() -> Result<()> {
+    let (disk, log) = log_of(5, queue())?;
+    log.consumer("lost")?;
+    commit_after(&mut log.consumer("intact")?, 5)?;
+    log.close()?;
+    flip(&disk, 20);
+    flip(&disk, 4096 + 20);
+    let log = Log::open_on(disk.clone(), queue())?;
+    log.append("event")?;
+    ship(&log)?;
+    log.enforce_retention()?;
+    assert_eq!(log.lowest_offset(), Offset(0));
+    for failed in [log.consumer("intact").map(drop), log.consumers().map(drop)] {
+        assert!(has_kind(&failed, io::ErrorKind::InvalidData), "{failed:?}");
+        let message = failed.unwrap_err().to_string();
+        assert!(message.contains(FILE), "{message}");
+    }
+    // Follow the error's advice.
+    log.close()?;
+    disk.remove(FILE).unwrap();
+    commit_after(&mut Log::open_on(disk, options())?.consumer("lost")?, 6)
+}
+
+#[test]
+fn a_hard_linked_copy_has_consumers_of_its_own() -> Result<()> {
+    let (original, copy) = (tempdir().unwrap(), tempdir().unwrap());
+    let log = Log::open(&original, options())?;
+    (0..5).try_for_each(|_| log.append("event").map(drop))?;
+    let mut consumer = log.consumer("a")?;
+    commit_after(&mut consumer, 1)?;
+    for file in fs::read_dir(&original).unwrap().map(Result::unwrap) {
+        if file.file_name() == FILE {
+            fs::hard_link(file.path(), copy.path().join(FILE)).unwrap();
+        } else if file.path().extension().is_some_and(|it| it == "store") {
+            fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
+        }
+    }
+    commit_after(&mut consumer, 1)?;
+    let copy = Log::open(&copy, options())?;
+    assert_eq!(listed(&copy)?, "a 1");
+    commit_after(&mut copy.consumer("a")?, 4)?;
+    log.close()?;
+    assert_eq!(listed(&Log::open(&original, options())?)?, "a 2");
+    Ok(())
+}
+
+#[test]
+fn a_snapshot_beside_commits_has_a_cursor_within_its_records() -> Result<()> {
+    let root = tempdir().unwrap();
+    let log = Log::open(root.path().join("log"), queue().index_bytes_max(12 * 20))?;
+    let mut consumer = log.consumer("a")?;
+    thread::scope(|scope| {
+        let committer = scope.spawn(|| {
+            (0..200).try_for_each(|_| {
+                log.append_with("event", Durability::Written)?;
+                commit_after(&mut consumer, 1)
+            })
+        });
+        for n in 0.. {
+            let (path, before) = (root.path().join(format!("{n}")), log.consumers()?[0].offset);
+            let offsets = log.snapshot(&path)?;
+            let mut copied = Log::open(&path, options())?.consumer("a")?;
+            let at = copied.offset();
+            // The listing may show a commit that is not stored yet.
+            assert!(before <= at.next(), "{at} after {before}");
+            assert!(offsets.start <= at && at <= offsets.end, "{at} {offsets:?}");
+            copied.try_next()?;
+            if committer.is_finished() {
+                break;
+            }
+        }
+        committer.join().unwrap()
+    })
+}
+
+#[test]
+fn removing_a_log_removes_its_consumers() -> Result<()> {
+    let root = tempdir().unwrap();
+    let directory = root.path().join("log");
+    let log = Log::open(&directory, options())?;
+    let mut consumer = log.consumer("a")?;
+    log.remove()?;
+    assert!(matches!(consumer.commit(), Err(Error::Closed)));
+    assert!(!directory.exists());
+    Ok(())
+}
+
+#[test]
+fn a_log_has_at_most_1024_consumers() -> Result<()> {
+    let (disk, log) = log_of(1, options())?;
+    (0..1024).try_for_each(|n| log.consumer(&format!("{n:0255}")).map(drop))?;
+    assert!(matches!(
+        log.consumer("new"),
+        Err(Error::InvalidArgument(_))
+    ));
+    assert!(log.remove_consumer(&format!("{:0255}", 500))?);
+    commit_after(&mut log.consumer("new")?, 1)?;
+    let reopened = Log::open_on(disk.power_cut(0), options())?.consumers()?;
+    assert_eq!((reopened.len(), reopened), (1024, log.consumers()?));
+    Ok(())
+}
