@@ -21,7 +21,7 @@ export function positionAfter(record) {
 
 /** @param {string} text */
 export function parsePosition(text) {
-  const [, offset, checksum] = /^([1-9]\d{0,18})-([0-9a-f]{16})$/.exec(text) ?? [];
+  const [, offset, checksum] = /^([1-9]\d{0,18})-([0-9a-f]{16})$/.exec(text.trim()) ?? [];
   if (!offset) throw invalid(`${JSON.stringify(text.slice(0, 100))} is not an offset or a position; give a number, a bigint, "end", or a result of positionAfter`);
   return { offset: checkOffset(BigInt(offset)), checksum: BigInt(`0x${checksum}`) };
 }
