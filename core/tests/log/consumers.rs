@@ -140,6 +140,38 @@ fn a_new_consumer_on_a_full_disk_fails_alone() -> Result<()> {
 }
 
 #[test]
+fn a_failed_creation_leaves_no_second_consumer_of_that_name() -> Result<()> {
+    let (disk, log) = log_of(3, options())?;
+    log.consumer("old")?;
+    fill(&disk);
+    assert!(has_kind(&log.consumer("new"), io::ErrorKind::StorageFull));
+    // This frees an earlier place in the file than the one that the failed creation has written to.
+    log.remove_consumer("old")?;
+    commit_after(&mut log.consumer("new")?, 3)?;
+    assert_eq!(listed(&Log::open_on(disk.killed(), options())?)?, "new 3");
+    Ok(())
+}
+
+/// The next process may find a first slot that only the page cache has, and then lose power.
+#[test]
+fn an_interrupted_first_shipment_leaves_no_damage() -> Result<()> {
+    for (stop, stop_again) in (0..64).map(|n| (n / 8, n % 8)) {
+        let (disk, log) = log_of(1, options())?;
+        log.close()?;
+        let log = Log::open_on(disk.clone(), options())?;
+        disk.fail(disk.operations() + stop, Fault::Error);
+        let _stopped = ship(&log);
+        let disk = disk.killed();
+        disk.fail(disk.operations() + stop_again, Fault::After);
+        let _opened = Log::open_on(disk.clone(), options());
+        for state in disk.power_cuts(32, 0) {
+            listed(&Log::open_on(state, options())?)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn a_flipped_byte_loses_at_most_the_last_commit() -> Result<()> {
     let (disk, log) = log_of(3, options())?;
     let mut consumer = log.consumer("a")?;
