@@ -20,7 +20,7 @@
 export const GROUPS = {
   firefox: {
     tools: ["firefox", "proxies", "openssl"],
-    firefox: ["package", "replica_tabs", "offline", "ship", "tabs", "order", "private"],
+    firefox: ["package", "replica_tabs", "offline", "ship", "tabs", "order", "private", "consumers"],
   },
   chromium: { tools: ["chromium"], files: ["page", "page_streams", "tabs", "moments", "phone", "failures", "ship", "bench"] },
   webkit: { tools: ["webkit"], files: ["webkit"] },

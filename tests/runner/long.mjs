@@ -45,6 +45,7 @@ export const LONG_NODE = [
   ["order", { SEEDS: 200 }],
   ["pushing", { SEEDS: 10_000 }],
   ["changes", {}],
+  ["consumers", {}],
 ];
 
 /**

@@ -11,7 +11,7 @@ use std::{
     sync::{Arc, PoisonError},
 };
 
-use self::table::Table;
+use self::table::{Entry, Table};
 pub use self::{claims::Claims, table::Progress};
 use super::{
     cursor::CursorFile, directory::Directory, outbox::Outbox, segments::Segments,
@@ -80,7 +80,8 @@ impl<B: Backend> Consumers<B> {
             .iter_mut()
             .flat_map(|it| &mut it.0)
         {
-            entry.writes_due = (entry.cursor.is_allocated() || !entry.name.is_empty()).into();
+            let is_used = entry.cursor.is_allocated() || !entry.name.is_empty();
+            entry.writes_due = entry.writes_due.max(is_used.into());
         }
         match self.store() {
             // The log must open on a full disk.
@@ -124,10 +125,7 @@ impl<B: Backend> Consumers<B> {
         if name == OUTBOX_FILE {
             return self.outbox.remove();
         }
-        let removed = self.change(|table| {
-            let named = table.consumers().filter(|it| it.name == name);
-            Ok(named.map(|it| it.assign("", Offset(0))).count() > 0)
-        })?;
+        let removed = self.change(|table| Ok(table.find(name).map(Entry::free).is_some()))?;
         self.store().map(|()| removed)
     }
 

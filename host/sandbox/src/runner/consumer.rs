@@ -44,6 +44,10 @@ impl Follower {
         // A truncation holds the guest's lock. So it is either part of the progress, or will find the new cursor.
         let progress = || Progress::of(offset, self.truncation().peek());
         let ticket = log.change_quietly(None, |guest| guest.begin_commit(name, progress()))?;
-        ticket.wait(|| log.change(Guest::sync_commits))
+        ticket.wait(|| {
+            // The guest is locked during this sync, so a loop of commits would keep all other calls out.
+            log.turns.give_way();
+            log.change(Guest::sync_commits)
+        })
     }
 }

@@ -160,7 +160,9 @@ fn consumers(directory: &Path) -> Vec<ConsumerSummary> {
         return Vec::new();
     }
     let listed = open_to_read(directory, Options::new()).and_then(|log| Ok(log.consumers()?));
-    listed.inspect_err(|error| note(&error.to_string())).unwrap_or_default()
+    listed
+        .inspect_err(|error| note(&error.to_string()))
+        .unwrap_or_default()
 }
 
 /// Returns `None` if no segment is compressed.

@@ -57,8 +57,12 @@ impl Entry {
         (self.cursor.offset, self.passed) = (progress.next, progress.passed);
     }
 
-    /// Gives the place to a consumer that begins at `offset`, or frees it if `name` is empty.
-    pub(super) fn assign(&mut self, name: &str, offset: Offset) {
+    pub(super) fn free(&mut self) {
+        self.assign("", Offset(0));
+    }
+
+    /// Gives the place to a consumer that begins at `offset`.
+    fn assign(&mut self, name: &str, offset: Offset) {
         self.set(Progress::of(offset, None));
         (self.name, self.writes_due) = (name.to_owned(), 2);
     }
@@ -104,8 +108,18 @@ impl Table {
 
     /// Returns `None` if a consumer is lost, because both of its slots are damaged.
     pub(super) fn decode(contents: &[u8]) -> Option<Self> {
-        let entries: Option<_> = Self::file().places(contents).map(Entry::decode).collect();
-        entries.map(Self)
+        let entries: Option<Vec<_>> = Self::file().places(contents).map(Entry::decode).collect();
+        let mut table = Self::default();
+        for mut entry in entries? {
+            // A failed creation may have left the name in a second place.
+            match table.find(&entry.name) {
+                Some(other) if other.cursor.recency() < entry.cursor.recency() => other.free(),
+                Some(_) => entry.free(),
+                None => {}
+            }
+            table.0.push(entry);
+        }
+        Some(table)
     }
 
     pub(super) fn consumers(&mut self) -> impl Iterator<Item = &mut Entry> {

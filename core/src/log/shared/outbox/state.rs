@@ -79,6 +79,11 @@ impl OutboxState {
                 let damaged = io::Error::new(io::ErrorKind::InvalidData, advice);
                 Err(file.failed("read", backend, damaged))
             }
+            // The first slot may not be durable yet, so write it again before the second.
+            Some(mut state) if contents.len() <= BLOCK_BYTES => {
+                state.cursor = Cursor::new(state.cursor.offset);
+                Ok(Some(state))
+            }
             newest => Ok(newest.inspect(|it| it.file.set_exists(true))),
         })
     }
