@@ -141,9 +141,9 @@ pub enum Error {
     },
 
     /// The next record would not get the offset that the caller expected, because records were appended or removed in
-    /// the meantime. Nothing was appended.
+    /// the meantime. Nothing was changed.
     #[error(
-        "the log's next offset is {next_offset}, not {expected} as expected; nothing was appended: \
+        "the log's next offset is {next_offset}, not {expected} as expected; nothing was changed: \
          read the log again before you retry"
     )]
     Conflict {

@@ -172,6 +172,11 @@ extern "C" fn proglog_truncate_after(handle: i32, offset: i64) -> i32 {
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn proglog_truncate_after_if(handle: i32, offset: i64, expected: i64) -> i32 {
+    status(|session| session.truncate_after_if(handle, offset, expected))
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn proglog_reset(handle: i32) -> i32 {
     status(|session| session.reset(handle))
 }

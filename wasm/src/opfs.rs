@@ -368,7 +368,7 @@ impl<H: Handle> Backend for Opfs<H> {
         })
     }
 
-    /// Truncates the file. If it is open elsewhere, replaces it with a shorter copy, so that readers keep the old data.
+    /// Truncates the file. If it is open elsewhere, replaces it with a shorter one, so that readers keep the old data.
     fn cut(&self, name: &str, bytes: u64) -> io::Result<()> {
         let mut state = self.state();
         let file = state.file(name)?;
@@ -377,7 +377,7 @@ impl<H: Handle> Backend for Opfs<H> {
             state.set_len(&file, bytes)?;
             return state.sync();
         }
-        let copy = state.copy(bytes, |data, buffer, at| file.read(data, buffer, at))?;
+        let copy = state.shortened(&file, bytes)?;
         state.change_names(|files| {
             let replaced = take(files, name)?;
             files.push((name.to_owned(), copy));

@@ -438,6 +438,21 @@ impl<S: Storage> Session<S> {
         Ok(log(&self.logs, handle)?.truncate_after(offset_arg(offset)?)?)
     }
 
+    /// Calls [`Log::truncate_after_if`].
+    ///
+    /// # Errors
+    ///
+    /// An argument is invalid, or the log returns an error.
+    pub fn truncate_after_if(
+        &self,
+        handle: i32,
+        offset: i64,
+        expected: i64,
+    ) -> Result<(), Box<Failure>> {
+        let expected = Offset(unsigned("expected", expected)?);
+        Ok(log(&self.logs, handle)?.truncate_after_if(offset_arg(offset)?, expected)?)
+    }
+
     /// Calls [`Log::reset`].
     ///
     /// # Errors

@@ -777,3 +777,84 @@ fn a_small_log_is_small_once_it_is_closed_and_whole_wherever_that_stops() {
         }
     }
 }
+
+#[test]
+fn an_undo_reads_little_however_long_the_log_is() {
+    let browser = Browser::on(FaultBackend::new()).unwrap();
+    let log = browser.log(&without_clock()).unwrap();
+    for _ in 0..10 {
+        log.append_batch(vec![&[7; 40]; 10_000]).unwrap();
+    }
+    for _ in 0..3 {
+        let last = log.append("undone").unwrap();
+        let before = browser.calls.read_bytes.get();
+        log.truncate_after_if(Offset(last.0 - 1), last.next())
+            .unwrap();
+        let bytes = browser.calls.read_bytes.get() - before;
+        assert!(bytes < 200_000, "{bytes}");
+        browser.files.erase().unwrap();
+    }
+    let report = log.verify().unwrap();
+    assert!(report.is_sound() && report.records() == 100_000);
+}
+
+#[test]
+fn a_cut_file_and_its_reader_keep_their_blocks_whichever_ends_first() {
+    let bytes = Vec::from_iter((0..30_000_u32).map(|it| it.to_le_bytes()[0] | 1));
+    for (kept, ends_reader) in [0, 4096, 10_000]
+        .into_iter()
+        .flat_map(|it| [(it, false), (it, true)])
+    {
+        let browser = Browser::on(FaultBackend::new()).unwrap();
+        let reader = browser.files.open("a", Access::Create).unwrap();
+        reader.write_at(&bytes, 0).unwrap();
+        browser.files.cut("a", kept as u64).unwrap();
+        let cut = browser.files.open("a", Access::Write).unwrap();
+        cut.write_at(&[2; 9000], kept as u64).unwrap();
+        let (stays, expected) = if ends_reader {
+            drop(reader);
+            (cut, [&bytes[..kept], &[2; 9000]].concat())
+        } else {
+            drop(cut);
+            browser.files.remove("a").unwrap();
+            (reader, bytes.clone())
+        };
+        browser.files.erase().unwrap();
+        let other = browser.files.open("b", Access::Create).unwrap();
+        other.write_at(&vec![4; 200_000], 0).unwrap();
+        assert_eq!(read_all(&stays), expected, "{kept}");
+    }
+}
+
+#[test]
+fn removed_space_is_given_back_without_further_space_and_wherever_that_stops() {
+    let options = without_clock().segment_bytes_max(1 << 20);
+    let record = |n: u8| vec![n + 1; 300_000];
+    let filled = |disk: &FaultBackend| {
+        let browser = Browser::on(disk.clone()).unwrap();
+        let log = browser.log(&options).unwrap();
+        (0..18).for_each(|n| _ = log.append(&record(n)).unwrap());
+        browser.calls.room_bytes.set(Some(0));
+        log
+    };
+    let disk = FaultBackend::new();
+    let (log, first) = (filled(&disk), disk.operations());
+    log.truncate_before(Offset(12)).unwrap();
+    let bytes = disk.open("0", Access::Read).unwrap().len().unwrap();
+    assert!(bytes < 3_500_000, "{bytes}");
+    for at in (first..disk.operations()).step_by(3) {
+        let disk = FaultBackend::new();
+        disk.fail(at, Fault::Half);
+        let _ = filled(&disk).truncate_before(Offset(12));
+        for state in [disk.killed(), disk.power_cut(at)] {
+            state.heal();
+            let log = Browser::on(state).unwrap().log(&options).unwrap();
+            for n in 12..18 {
+                assert!(
+                    log.read(Offset(n.into())).unwrap().value() == record(n),
+                    "{at}"
+                );
+            }
+        }
+    }
+}

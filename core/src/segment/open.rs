@@ -19,7 +19,7 @@ use super::{
     rewrite::copy_store,
 };
 use crate::{
-    Error, Offset, Options,
+    Error, Offset, Options, Record,
     error::BoxedError,
     file_names::{index_name, store_name},
     format::{ENTRY_BYTES, FRAME_BYTES_MIN, Framed, LENGTH_BYTES, RECORD_BYTES_LIMIT},
@@ -808,7 +808,7 @@ impl<B: Backend> Segment<B> {
             return Ok(opened);
         }
         let files = opened.segment.files();
-        let files = if files.is_index_verified() {
+        let files = if files.is_index_verified() || files.is_boundary_confirmed(next) {
             files.clone()
         } else {
             let verified = Self::scan_part(
@@ -846,6 +846,18 @@ impl<B: Backend> Segment<B> {
 }
 
 impl<F: BackendFile> SegmentFiles<F> {
+    /// Returns whether the index leads to two adjacent records with checksums, of which the second is `next`. A single
+    /// wrong entry could lead to a frame inside a value.
+    fn is_boundary_confirmed(&self, next: Offset) -> bool {
+        let place = |offset| {
+            let record = self.read(offset).ok().filter(Record::is_checked)?;
+            let start = self.position(offset).ok()?;
+            Some(start..start + record.frame().len() as u64)
+        };
+        let before = next.0.checked_sub(1).map(Offset).and_then(place);
+        (before.zip(place(next))).is_some_and(|(before, after)| before.end == after.start)
+    }
+
     /// Returns the position after the last record before `next`. The record `next` or a torn tail starts there.
     fn end_of_record_before(&self, next: Offset) -> Result<u64, BoxedError> {
         if next == self.base() {

@@ -72,6 +72,17 @@ impl Extent {
         self.start.saturating_add(self.blocks)
     }
 
+    /// Returns the blocks below the number `block`, if there are any, and the others. The extent must end above it.
+    pub(super) fn split_at(self, block: u32) -> (Option<Self>, Self) {
+        let start = block.max(self.start);
+        let between = |start, end| Self {
+            start,
+            blocks: end - start,
+        };
+        let below = (start > self.start).then(|| between(self.start, start));
+        (below, between(start, self.end()))
+    }
+
     pub(super) fn bytes(self) -> u64 {
         u64::from(self.blocks) * BLOCK_BYTES
     }

@@ -20,11 +20,10 @@ const GROWTH_BYTES_MAX: u64 = 1 << 20;
 /// A growing file's capacity is a multiple of this size, which is divisible by the 12 bytes of an index entry. So a
 /// killed process leaves no partial entry in an index, which would force a scan of the segment.
 const GROWN_TO_BYTES: u64 = 3 * BLOCK_BYTES;
-/// The data file is defragmented if it is larger than twice the total size of its files plus this many bytes.
-const UNUSED_BYTES_MAX: u64 = 4 << 20;
-/// If a log's files total at most this many bytes, closing defragments without the [`UNUSED_BYTES_MAX`] allowance,
-/// because a site may have thousands of small logs.
-const SMALL_BYTES_MAX: u64 = 64 << 10;
+/// The data file is defragmented if its unused blocks exceed this part of the used ones. While the log is open, it may
+/// have [`UNUSED_BYTES_MAX`] more, which its files soon use again.
+const UNUSED_PART: u64 = 4;
+const UNUSED_BYTES_MAX: u64 = 1 << 20;
 /// Defragmentation stops after moving this many bytes, because it blocks the log. The rest is moved later.
 const MOVED_BYTES_MAX: u64 = 256 << 20;
 /// Unused space of more than this size is searched for old bytes only in [`SAMPLES`] places, a block in each.
@@ -219,7 +218,7 @@ impl<H: Handle> State<H> {
         Ok(taken)
     }
 
-    /// Returns the blocks of all files, sorted.
+    /// Returns the blocks of all files, sorted, and each once.
     fn used(&self) -> Vec<Extent> {
         let named = self
             .files
@@ -227,7 +226,16 @@ impl<H: Handle> State<H> {
             .chain(&self.importing)
             .map(|(_, file)| file);
         let all = named.chain(&self.left).chain(&self.left_unsynced);
-        sorted(all.flat_map(|file| file.extents.borrow().clone()))
+        let mut used = sorted(all.flat_map(|file| file.extents.borrow().clone()));
+        // A file that was cut shares its first blocks with the shorter one.
+        used.dedup_by(|later, earlier| {
+            let overlaps = later.start < earlier.end();
+            if overlaps {
+                earlier.blocks = later.end().max(earlier.end()) - earlier.start;
+            }
+            overlaps
+        });
+        used
     }
 
     /// Frees the blocks of the files in `left` that are no longer open.
@@ -452,8 +460,22 @@ impl<H: Handle> State<H> {
         Ok(copy)
     }
 
-    /// Truncates the unused end of the data file. If most of the data file is unused, first moves files from its end to
-    /// free blocks before them.
+    /// Returns a durable file with the first `bytes` bytes of `file`. It shares their whole blocks, and copies the rest.
+    pub(super) fn shortened(&mut self, file: &Stored, bytes: u64) -> io::Result<Rc<Stored>> {
+        let shared = bytes.min(file.bytes.get()) / BLOCK_BYTES * BLOCK_BYTES;
+        let read = |data: &H, buffer: &mut [u8], at| file.read(data, buffer, shared + at);
+        let rest = self.copy(bytes - shared, read)?;
+        let short = Stored::at(file.place());
+        short.bytes.set(shared);
+        short.take_unused();
+        short.add(rest.extents.take());
+        short.bytes.set(bytes);
+        short.saved_bytes.set(bytes);
+        Ok(short)
+    }
+
+    /// Truncates the unused end of the data file. If much of the data file is unused, first moves blocks from its end to
+    /// free ones before them, which needs no further space.
     pub(super) fn give_back(&mut self, is_closing: bool) -> io::Result<()> {
         self.free_left();
         let used = self.used();
@@ -462,26 +484,9 @@ impl<H: Handle> State<H> {
             used.last()
                 .map_or(0, |last| u64::from(last.end()) * BLOCK_BYTES)
         };
-        let unused_bytes_max = match is_closing && bytes <= SMALL_BYTES_MAX {
-            true => 0,
-            false => UNUSED_BYTES_MAX,
-        };
-        if end(&used) > 2 * bytes + unused_bytes_max {
-            let mut moved_bytes = 0;
-            for (_, file) in self.files.clone() {
-                let is_behind = |extent: &Extent| u64::from(extent.end()) * BLOCK_BYTES > bytes;
-                if moved_bytes > MOVED_BYTES_MAX || !file.extents.borrow().iter().any(is_behind) {
-                    continue;
-                }
-                let moved = self.copy(file.bytes.get(), |data, buffer, at| {
-                    file.read(data, buffer, at)
-                })?;
-                moved_bytes += moved.bytes.get();
-                file.saved_bytes.set(file.bytes.get());
-                file.extents.swap(&moved.extents);
-                self.is_manifest_stale = true;
-                self.left_unsynced.push(moved);
-            }
+        let allowance = if is_closing { 0 } else { UNUSED_BYTES_MAX };
+        if end(&used) > bytes + bytes / UNUSED_PART + allowance {
+            self.move_below(used.iter().map(|it| it.blocks).sum())?;
             self.sync()?;
             self.free_left();
         }
@@ -489,6 +494,31 @@ impl<H: Handle> State<H> {
         if self.data.len()? > end {
             self.has_unflushed_zeros = true;
             self.data.truncate(end)?;
+        }
+        Ok(())
+    }
+
+    /// Moves the files' blocks from the number `boundary` on to free blocks. Does not write the manifest.
+    fn move_below(&mut self, boundary: u32) -> io::Result<()> {
+        let mut moved_bytes = 0;
+        for (_, file) in self.files.clone() {
+            // Go backwards, because an extent may be replaced by several.
+            for (n, extent) in file.place().extents.into_iter().enumerate().rev() {
+                if extent.end() <= boundary || moved_bytes > MOVED_BYTES_MAX {
+                    continue;
+                }
+                let (staying, moving) = extent.split_at(boundary);
+                let start = u64::from(moving.start) * BLOCK_BYTES;
+                let read = |data: &H, buffer: &mut [u8], at| read(data, buffer, start + at);
+                let copy = self.copy(moving.bytes(), read)?;
+                let replacement = staying
+                    .into_iter()
+                    .chain(copy.extents.replace(vec![moving]));
+                drop(file.extents.borrow_mut().splice(n..=n, replacement));
+                self.is_manifest_stale = true;
+                self.left_unsynced.push(copy);
+                moved_bytes += moving.bytes();
+            }
         }
         Ok(())
     }

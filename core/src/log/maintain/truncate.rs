@@ -59,7 +59,30 @@ impl<B: Backend> Log<B> {
     /// ```
     pub fn truncate_after(&self, offset: Offset) -> Result<()> {
         self.shared.finish_queued_async()?;
-        Ok(self.shared.truncator.truncate_after(offset)?)
+        Ok(self.shared.truncator.truncate_after(offset, None)?)
+    }
+
+    /// Like [`Log::truncate_after`], but only if the next record would get `expected_next_offset`. So an undo does not
+    /// remove records that another thread has appended since you looked.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Conflict`], and those of [`Log::truncate_after`].
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # use proglog::{Error, Log, Offset, Options, storage::MemoryBackend};
+    /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+    /// log.append_batch(["title", "mine", "another thread's"])?;
+    /// assert!(matches!(log.truncate_after_if(Offset(0), Offset(2)), Err(Error::Conflict { .. })));
+    /// log.truncate_after_if(Offset(1), Offset(3))?;
+    /// assert_eq!(log.next_offset(), Offset(2));
+    /// # Ok::<(), proglog::Error>(())
+    /// ```
+    pub fn truncate_after_if(&self, offset: Offset, expected_next_offset: Offset) -> Result<()> {
+        self.shared.finish_queued_async()?;
+        Ok((self.shared.truncator).truncate_after(offset, Some(expected_next_offset))?)
     }
 
     /// Removes every record. The next append gets [`Options::initial_offset`]. The removal is durable when this

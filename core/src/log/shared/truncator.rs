@@ -197,17 +197,28 @@ impl<B: Backend> Truncator<B> {
         (self.directory).write_retryable(|backend| remove_kept(backend, is_removed))
     }
 
-    pub(crate) fn truncate_after(&self, offset: Offset) -> Result<(), BoxedError> {
+    pub(crate) fn truncate_after(
+        &self,
+        offset: Offset,
+        expected: Option<Offset>,
+    ) -> Result<(), BoxedError> {
         self.status.check_writable()?;
         let removing = self.lock();
         let leader = self.commit.lead();
         let mut writer = self.writer.lock()?;
-        let next = offset.next();
+        let (next, next_offset) = (offset.next(), writer.active().next_offset());
+        if let Some(expected) = expected.filter(|&it| it != next_offset) {
+            return Err(Error::Conflict {
+                expected,
+                next_offset,
+            }
+            .into());
+        }
         let list = self.segments.list_owned();
         if next < list.lowest() {
             return Err(list.out_of_range(offset, list.next_offset()));
         }
-        if next >= writer.active().next_offset() {
+        if next >= next_offset {
             return Ok(());
         }
         self.writer.flush_for_removal(&mut writer)?;

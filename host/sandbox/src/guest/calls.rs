@@ -202,6 +202,7 @@ exports! {
     read_batch: (i32, i64, i32) => i64,
     truncate_before: (i32, i64) => i32,
     truncate_after: (i32, i64) => i32,
+    truncate_after_if: (i32, i64, i64) => i32,
     reset: i32 => i32,
     skip_to: (i32, i64, i32) => i32,
     begin: (i32, i32, i64, i64, i64) => i32,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use proglog::{Gap, Offset, Retention, maintain::Repair};
-use proglog_abi::{REMOVE_CONSUMED, Span};
+use proglog_abi::{Expected, REMOVE_CONSUMED, Span};
 use proglog_engine::Mode;
 
 use super::{Guest, Result, returned};
@@ -155,11 +155,21 @@ impl Guest {
         self.done(|exports| &exports.truncate_before, (self.handle, at))
     }
 
-    pub(crate) fn truncate_after(&mut self, offset: Offset) -> Result<()> {
+    pub(crate) fn truncate_after(
+        &mut self,
+        offset: Offset,
+        expected: Option<Offset>,
+    ) -> Result<()> {
         // Clamp to `i64::MAX`. Call `next_offset` first, which fails if the log has records above that offset.
         let at = i64::try_from(offset.0).or_else(|_| self.next_offset().map(|_| i64::MAX))?;
         // The segment that is cut may have to be decompressed.
-        let result = self.long_call(1, |exports| &exports.truncate_after, (self.handle, at))?;
+        let result = match expected {
+            None => self.long_call(1, |exports| &exports.truncate_after, (self.handle, at))?,
+            expected => {
+                let params = (self.handle, at, Expected(expected).encode());
+                self.long_call(1, |exports| &exports.truncate_after_if, params)?
+            }
+        };
         self.nothing(result)
     }
 

@@ -116,14 +116,14 @@ impl Runner {
         self.change(|guest| guest.apply_gaps(gaps))
     }
 
-    pub(crate) fn truncate_after(&self, offset: Offset) -> Result<()> {
+    pub(crate) fn truncate_after(&self, offset: Offset, expected: Option<Offset>) -> Result<()> {
         let _alone = lock(&self.turns.removing);
         let next = offset.next();
         // On a full disk, a truncation needs the space of the files that it removes.
         self.read_pool.discard_all();
         self.change(|guest| {
             let end = guest.end()?.max(guest.appended_end);
-            let truncated = guest.truncate_after(offset);
+            let truncated = guest.truncate_after(offset, expected);
             match next < end {
                 true => self.after_truncation(guest, truncated, next, next),
                 false => truncated,

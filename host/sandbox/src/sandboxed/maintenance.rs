@@ -29,7 +29,16 @@ impl Log {
     ///
     /// Those of [`proglog::Log::truncate_after`].
     pub fn truncate_after(&self, offset: Offset) -> Result<()> {
-        self.change(|runner| runner.truncate_after(offset))
+        self.change(|runner| runner.truncate_after(offset, None))
+    }
+
+    /// Removes every record above `offset` if the log ends as expected, like [`proglog::Log::truncate_after_if`].
+    ///
+    /// # Errors
+    ///
+    /// Those of [`proglog::Log::truncate_after_if`].
+    pub fn truncate_after_if(&self, offset: Offset, expected_next_offset: Offset) -> Result<()> {
+        self.change(|runner| runner.truncate_after(offset, Some(expected_next_offset)))
     }
 
     /// Removes every record, like [`proglog::Log::reset`].

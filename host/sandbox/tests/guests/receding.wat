@@ -53,6 +53,7 @@
   (func (export "consumers") (param i32) (result i64) (i64.const 0))
   (func (export "remove_consumer") (param i32 i32 i32) (result i32) (i32.const 0))
   (func (export "check_position") (param i32 i64 i64) (result i32) (i32.const 0))
+  (func (export "truncate_after_if") (param i32 i64 i64) (result i32) (i32.const 0))
   (func (export "disk_bytes") (param i32) (result i64) (i64.const 0))
   (func (export "retained_from") (param i32 i64 i64 i64) (result i64) (i64.const 0))
   (func (export "sync") (param i32) (result i32) (i32.const 0))
