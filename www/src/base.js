@@ -2,12 +2,14 @@
 // files are on disk.
 
 import { JSON_ADVICE, decodeFrame, decodeFrames, encodeBatch, isBytes, toBytes } from "../frame.js";
-import { asArgument, checkBytes, checkDurability, checkNumber, checkOffset, checkOptions, invalid, warnOfCallback } from "./check.js";
+import { asArgument, checkBytes, checkDurability, checkNumber, checkOffset, checkOptions, invalid, refuseOptions, warnOfCallback } from "./check.js";
+import { Closable } from "./closable.js";
 import { Consumer, removeConsumer } from "./consumer.js";
 import { ProglogError } from "./error.js";
 import { Queue } from "./queue.js";
-import { NO_RECORDS, ReadAhead, SCANNED_BYTES } from "./read_ahead.js";
+import { SCANNED_BYTES } from "./read_ahead.js";
 import { subscribe } from "./reader.js";
+import { scanBackward, scanForward } from "./scan.js";
 import { SHIP_OPTIONS, ship } from "./ship.js";
 
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
@@ -29,7 +31,15 @@ import { SHIP_OPTIONS, ship } from "./ship.js";
  * @property {bigint | number} [expectedNextOffset]
  */
 
-/** @typedef {{ from?: bigint | number, to?: bigint | number }} ScanOptions */
+/**
+ * Options of a scan.
+ *
+ * @typedef {object} ScanOptions
+ * @property {bigint | number} [from] the first offset of the range; the lowest offset by default
+ * @property {bigint | number} [to] the offset after the range; the end of the log by default
+ * @property {boolean} [reverse] yields the same range, newest first
+ * @property {number} [limit] the most records to yield
+ */
 
 /**
  * Options of a subscription.
@@ -119,7 +129,7 @@ const READ_BYTES_MAX = 2 ** 31 - 1;
  * An open log. Calls take effect in the order in which they are made, whether or not they are awaited. `Log` in
  * index.js and in node.js extends this class.
  */
-export class LogBase {
+export class LogBase extends Closable {
   #calls;
   #durability;
   /** The result of closing the log, once `close` was called. @type {Promise<void> | undefined} */
@@ -143,6 +153,7 @@ export class LogBase {
    * @param {import("./consumer.js").Lock} lock locks the name of a consumer
    */
   constructor(calls, durability, persisted, lock) {
+    super();
     this.#calls = calls;
     this.#queue = new Queue(calls);
     this.#connection = { calls, queue: this.#queue, isClosed: () => this.#closed !== undefined, lock };
@@ -259,7 +270,7 @@ export class LogBase {
 
   /**
    * Yields the records from `from` on, which is the lowest offset by default. Stops before `to`, or when it reaches the
-   * end of the log.
+   * end of the log. `{ reverse: true, limit: 10 }` yields the ten newest records.
    *
    * @param {ScanOptions} [range]
    * @param {never[]} none takes no callback; use `for await`
@@ -270,50 +281,7 @@ export class LogBase {
    */
   scan(range = {}, ...none) {
     warnOfCallback("scan", [range, ...none]);
-    return this.#scan(range);
-  }
-
-  /** @param {ScanOptions} range */
-  async *#scan(range) {
-    checkOptions(range, "a scan", ["from", "to"]);
-    const to = range.to === undefined ? undefined : checkOffset(range.to);
-    const from = range.from ?? undefined;
-    const ahead = new ReadAhead(this.#calls, this.#queue, this.#connection.isClosed);
-    let next = from === undefined ? undefined : checkOffset(from);
-    // A caller that has chosen the start must learn of removed records, so only other scans adapt to a truncation.
-    const adapts = from === undefined;
-    let isStale = false;
-    const { ends } = this.#calls;
-    let seen = ends.length;
-    let yieldedTo = 0n;
-    /** The lowest truncation that has removed yielded records. @type {bigint | undefined} */
-    let cut;
-    const checkNotReplaced = () => {
-      for (const end of ends.slice(seen)) if (end < (cut ?? yieldedTo)) cut = end;
-      seen = ends.length;
-      if (cut === undefined || cut >= this.nextOffset) return;
-      throw new ProglogError("OffsetOutOfRange", `the log was truncated to offset ${cut} before record ${next} was read; continue from ${cut}`);
-    };
-    while (to === undefined || next === undefined || next < to) {
-      const { records, revision } = await this.#queue.read(async (call) => {
-        if (next === undefined || (adapts && next < this.lowestOffset)) next = this.lowestOffset;
-        const at = next;
-        const isOvertaken = () => adapts && (at < this.lowestOffset || at > this.nextOffset);
-        const records = isOvertaken() ? NO_RECORDS : await ahead.read(call, at, isStale, isOvertaken);
-        checkNotReplaced();
-        return { records, revision: this.#calls.revision };
-      });
-      if (!records) continue;
-      let record = records.next();
-      if (!record) return;
-      for (; record; record = records.next()) {
-        if (to !== undefined && record.offset >= to) return;
-        yield record;
-        yieldedTo = next = record.offset + 1n;
-        isStale = revision !== this.#calls.revision;
-        if (isStale) break;
-      }
-    }
+    return (range?.reverse ? scanBackward : scanForward)(this.#connection, range);
   }
 
   /**
@@ -338,7 +306,7 @@ export class LogBase {
    *
    * @param {string} name 1 to 255 bytes without control characters. A log can have 1,024 consumers
    * @param {ConsumerOptions} [options]
-   * @returns {Promise<import("./consumer.js").DisposableConsumer>}
+   * @returns {Promise<import("./consumer.js").Consumer>}
    * @throws {ProglogError} "Locked" if the name is in use, in any tab or worker
    */
   consumer(name, options = {}) {
@@ -407,6 +375,7 @@ export class LogBase {
    * @returns {Promise<void>}
    */
   async truncateBefore(offset) {
+    refuseOptions(arguments[1], "truncateBefore");
     offset = checkOffset(offset);
     return this.#change("truncateBefore", offset);
   }
@@ -421,6 +390,7 @@ export class LogBase {
    *   directory, or in the summary of a server's stream
    */
   async redact(offset) {
+    refuseOptions(arguments[1], "redact");
     offset = checkOffset(offset);
     return this.#change("redact", offset);
   }
@@ -439,14 +409,20 @@ export class LogBase {
   }
 
   /**
-   * Removes all records above this offset.
+   * Removes all records above this offset. For an undo, give `expectedNextOffset`, so that it cannot remove what another
+   * tab has appended since.
    *
    * @param {bigint | number} offset
+   * @param {{ expectedNextOffset?: bigint | number }} [options]
    * @returns {Promise<void>}
+   * @throws {ProglogError} "Conflict" unless the log's next offset is `expectedNextOffset`
    */
-  async truncateAfter(offset) {
+  async truncateAfter(offset, options = {}) {
     offset = checkOffset(offset);
-    return this.#change("truncateAfter", offset);
+    checkOptions(options, "truncateAfter", ["expectedNextOffset"]);
+    const { expectedNextOffset } = options;
+    if (expectedNextOffset === undefined) return this.#change("truncateAfter", offset);
+    return this.#change("truncateAfter", offset, checkOffset(expectedNextOffset));
   }
 
   /**
@@ -454,7 +430,8 @@ export class LogBase {
    *
    * @returns {Promise<void>}
    */
-  reset() {
+  async reset() {
+    refuseOptions(arguments[0], "reset");
     return this.#change("reset");
   }
 
@@ -548,7 +525,8 @@ export class LogBase {
    *
    * @returns {Promise<Blob>}
    */
-  export() {
+  async export() {
+    refuseOptions(arguments[0], "export");
     return this.#change("export");
   }
 
@@ -575,7 +553,7 @@ export class LogBase {
   }
 
   /**
-   * Closes the log. Other calls on it fail afterwards. Closing it again does nothing.
+   * Closes the log. Other calls on it fail afterwards. Closing it again does nothing. `await using` calls this.
    *
    * @returns {Promise<void>}
    * @throws {ProglogError} like `sync`; the log is closed all the same

@@ -75,6 +75,17 @@ export function checkOptions(options, what, names, advice = "") {
 }
 
 /**
+ * Refuses options for a call that has none, and would ignore a condition in them. An event or an index may pass.
+ *
+ * @param {unknown} options
+ * @param {string} what the name of the call
+ */
+export function refuseOptions(options, what) {
+  const [name] = options?.constructor?.name === "Object" ? Object.keys(options) : [];
+  if (name !== undefined) throw invalid(`${what} has no option ${show(name)}; it takes no options`);
+}
+
+/**
  * @param {unknown} number
  * @param {string} what the argument's name
  */

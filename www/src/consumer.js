@@ -1,6 +1,7 @@
 // A named reader whose position the log stores. The leader decides whether it has missed a truncation; see progress.js.
 
 import { checkName, checkOffset, checkOptions } from "./check.js";
+import { Closable } from "./closable.js";
 import { ProglogError } from "./error.js";
 import { checksumOf } from "./position.js";
 import { Reader } from "./reader.js";
@@ -10,14 +11,8 @@ import { Reader } from "./reader.js";
 /** @typedef {(name: string) => Promise<(() => void) | undefined>} Lock returns a function that unlocks the name, or undefined if it is in use */
 /** @typedef {import("./reader.js").Connection & { lock: Lock }} Connection */
 
-/**
- * A consumer supports `await using` wherever that exists. Older settings of TypeScript cannot name the symbol.
- *
- * @typedef {Consumer & (SymbolConstructor extends { asyncDispose: infer S extends symbol } ? Record<S, () => Promise<void>> : unknown)} DisposableConsumer
- */
-
 /** Reads a log from where it last committed. `Log.consumer` opens one. */
-export class Consumer {
+export class Consumer extends Closable {
   #log;
   #name;
   #reader;
@@ -54,7 +49,7 @@ export class Consumer {
     await log.queue.change((call) => consumer.#lock(call));
     if (options.signal?.aborted) consumer.#end();
     options.signal?.addEventListener("abort", consumer.#end);
-    return /** @type {DisposableConsumer} */ (consumer);
+    return consumer;
   }
 
   /**
@@ -65,6 +60,7 @@ export class Consumer {
    * @param {import("./base.js").ConsumerOptions} options
    */
   constructor(log, name, options) {
+    super();
     this.#log = log;
     this.#name = name;
     this.#signal = options.signal;
@@ -247,8 +243,6 @@ export class Consumer {
     }
   }
 }
-
-if (Symbol.asyncDispose) Reflect.set(Consumer.prototype, Symbol.asyncDispose, Consumer.prototype.close);
 
 /**
  * Implements `Log.removeConsumer`.

@@ -112,9 +112,10 @@ export class ExportedLog {
     this.#number("truncate_before", offset);
   }
 
-  /** @param {bigint} offset */
-  truncateAfter(offset) {
-    this.#number("truncate_after", offset);
+  /** @param {bigint} offset @param {bigint} [expected] the log's next offset */
+  truncateAfter(offset, expected) {
+    if (expected === undefined) this.#number("truncate_after", offset);
+    else this.#number("truncate_after_if", offset, expected);
   }
 
   /** @param {bigint} offset */

@@ -28,6 +28,7 @@ import { MEMORY_ADVICE, ProglogError } from "./error.js";
  * @property {(handle: number, offset: bigint) => number} redact
  * @property {(handle: number, timestampMs: bigint) => bigint} first_since
  * @property {(handle: number, offset: bigint) => number} truncate_after
+ * @property {(handle: number, offset: bigint, expected: bigint) => number} truncate_after_if
  * @property {(handle: number) => number} reset
  * @property {(handle: number, memoryBytesMax: bigint, tombstonesKeptMs: bigint, nowMs: bigint) => bigint} compact
  * @property {(handle: number, bytesMax: bigint, ageMaxMs: bigint, nowMs: bigint, how: number) => bigint} limit_disk

@@ -88,7 +88,7 @@ export async function* entries(archive) {
     if (isWhole && block.every((byte) => byte === 0)) return;
     const bytes = isWhole ? octal(block, 124, 12) : NaN;
     if (!(octal(block, CHECKSUM.at, CHECKSUM.bytes) === checksum(block)) || !(at + bytes <= archive.size)) {
-      throw damaged(at - BLOCK_BYTES);
+      throw at === BLOCK_BYTES && block[0] === 0x1f && block[1] === 0x8b ? compressed() : damaged(at - BLOCK_BYTES);
     }
     const type = String.fromCharCode(block[156] ?? 0);
     const contents = archive.slice(at, at + bytes);
@@ -142,6 +142,10 @@ function extensionIn(type, bytes) {
 /** @param {number} at */
 function damaged(at) {
   return new ProglogError("Corrupt", `this is not a tar archive, or it is cut short or damaged at byte ${at}; make a new archive`);
+}
+
+function compressed() {
+  return new ProglogError("Corrupt", 'the archive is compressed with gzip; decompress it first, for example with `new DecompressionStream("gzip")`');
 }
 
 /** @param {Uint8Array} block */
