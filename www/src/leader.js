@@ -50,6 +50,8 @@ import { scope } from "./scope.js";
 const SHARED_APPENDS_MAX = 4096;
 /** How long a hidden leader makes a visible tab wait whose worker cannot lead yet. */
 const HELD_BACK_MS_MAX = 2000;
+/** The calls that free space or drain a queue. After "StorageFull", the log is reopened for them. */
+const FREEING = ["truncateBefore", "truncateAfter", "reset", "enforceRetention", "compact", "openConsumer", "commit", "removeConsumer"];
 
 /** Leads the log, from the moment when this worker gets the log's lock until it releases the lock. */
 export class Leader {
@@ -78,7 +80,8 @@ export class Leader {
   /** The page's call "close", while it is performed. @type {number | undefined} */
   #closeId;
   #isToReopen = false;
-  #wasNotWritten = false;
+  /** How a write has failed since the log was last opened. "StorageFull" outlasts the errors that follow it. @type {import("./error.js").Kind | undefined} */
+  #failedWrite;
   /** @type {() => void} */
   #release = () => {};
   /** @type {(error: unknown) => void} */
@@ -195,7 +198,7 @@ export class Leader {
     let tab = this.#tabs.get(id);
     if (!tab) {
       // Reopen the log if a write has failed, so that the new tab can append.
-      this.#isToReopen ||= this.#wasNotWritten;
+      this.#isToReopen ||= this.#failedWrite !== undefined;
       const channel = new BroadcastChannel(scope(this.#name, "tab", id));
       let isGone = false;
       const post = (/** @type {object} */ answer) => {
@@ -241,8 +244,8 @@ export class Leader {
         this.end();
         return;
       }
-      if (this.#isToReopen) {
-        this.#isToReopen = this.#wasNotWritten = false;
+      if (this.#isToReopen || (this.#failedWrite === "StorageFull" && FREEING.includes(this.#asked[0]?.call ?? ""))) {
+        [this.#isToReopen, this.#failedWrite] = [false, undefined];
         await log.reopen();
         // Reopening drops the records that were not written.
         if (!this.#isClosed) this.#tell([], true);
@@ -270,7 +273,8 @@ export class Leader {
     const asked = this.#asked.splice(0, end);
     try {
       const results = await log.append(asked.flatMap(({ args }) => args[0]));
-      if (results.some(({ error }) => isNotWritten(error))) await this.#noteFailedWrite();
+      const failure = results.find(({ error }) => isNotWritten(error))?.error;
+      if (failure) await this.#noteFailedWrite(failure);
       let at = 0;
       for (const { post, id, args, handed } of asked) {
         const result = results.slice(at, (at += args[0].length));
@@ -278,7 +282,7 @@ export class Leader {
       }
     } catch (error) {
       const sent = sendError(error);
-      if (isNotWritten(sent)) await this.#noteFailedWrite();
+      if (isNotWritten(sent)) await this.#noteFailedWrite(sent);
       asked.forEach(({ post, id }) => post({ id, error: sent, offsets: log.offsets }));
     }
     return asked.map(({ post }) => post);
@@ -301,7 +305,7 @@ export class Leader {
     };
     const fail = async (/** @type {unknown} */ error) => {
       const sent = sendError(error);
-      if (isNotWritten(sent)) await this.#noteFailedWrite();
+      if (isNotWritten(sent)) await this.#noteFailedWrite(sent);
       post({ id, error: sent, offsets: log.offsets });
     };
     // When another tab closes the log, only sync it: the files stay open for the remaining tabs.
@@ -316,8 +320,9 @@ export class Leader {
     return [post];
   }
 
-  #noteFailedWrite() {
-    this.#wasNotWritten = true;
+  /** @param {SentError} error */
+  #noteFailedWrite({ kind }) {
+    if (this.#failedWrite !== "StorageFull") this.#failedWrite = kind;
     return this.checkStorage();
   }
 
