@@ -3,7 +3,7 @@
 
 import { encodeBatch } from "../frame.js";
 import { ExportedLog } from "../src/exported.js";
-import { Files, deleteFiles } from "../src/files.js";
+import { deleteFiles, openLogFiles } from "../src/files.js";
 import { ROWS_LAST, SQLITE_PRAGMAS } from "./sqlite.js";
 
 /**
@@ -34,7 +34,7 @@ const SYNCED = 1;
 async function openProglog(name) {
   const module = await import("../dist/proglog.js");
   const exports = await module.default({ module_or_path: new URL("../dist/proglog_bg.wasm", import.meta.url) });
-  const files = await Files.open(Promise.resolve(module.Directory), name);
+  const files = await openLogFiles(Promise.resolve(module.Directory), name, true, async (opened) => opened);
   const log = new ExportedLog(exports, name, {});
   /** The previous batch's buffer, reused as in the package. @type {ArrayBuffer | undefined} */
   let spare;

@@ -2,18 +2,13 @@
 // is not, so the files are opened in advance. The module packs the log's stores and indexes into one data file, and
 // keeps copies of its manifest in three more files.
 
+import { ChargedFile } from "./charged_file.js";
+import { COPIES, ignoreMissing, logBytes, logDirectory, numbersIn, removeDirectory, typed, unsupported } from "./directories.js";
 import { ProglogError } from "./error.js";
 import { isBusy, openFile } from "./open_file.js";
 import { SOURCE_FILES } from "./sources.js";
 
 /** @typedef {import("./module.js").Directory} Directory */
-
-/** The directory of all logs, with a subdirectory for each. */
-const ROOT = "proglog";
-/** A directory in `ROOT` with an empty file of a random name. That name tells the site's data from data that has replaced it. */
-const SITE = "site";
-/** The files with the copies of the module's manifest. */
-const COPIES = ["manifest-0", "manifest-1", "manifest-2"];
 
 /** The files of a log. No other tab or worker can open them at the same time. */
 export class Files {
@@ -22,6 +17,11 @@ export class Files {
   directory;
   /** @type {((bytes: number) => void) | undefined} */
   checkMemory;
+  #opened;
+  /** How many tasks of `use` are running. */
+  #users = 0;
+  /** @type {Promise<unknown> | undefined} */
+  #reopening;
 
   /**
    * Opens the files of the log with this name, and creates them if they do not exist.
@@ -29,18 +29,17 @@ export class Files {
    * @param {Promise<typeof import("./module.js").Directory>} DirectoryClass the module's class; the module may still be
    *   loading
    * @param {string} name
-   * @param {FileSystemDirectoryHandle} [parent] only for a replica's log, which needs no `SOURCE_FILES`
+   * @param {FileSystemDirectoryHandle} handle the log's directory
+   * @param {string[]} [others] the names of files that are only created
    * @throws {ProglogError} "Locked" if another tab or worker has them open
    */
-  static async open(DirectoryClass, name, parent) {
+  static async open(DirectoryClass, name, handle, others = []) {
     // Prevents the report of an unhandled rejection. The promise is awaited below.
     DirectoryClass.catch(() => {});
-    const handle = await (parent?.getDirectoryHandle(name, { create: true }) ?? logDirectory(name));
-    const open = (/** @type {string} */ file, create = false) => openFileOf(handle, name, file, create);
     const found = numbersIn(handle);
     found.catch(() => {});
     // Create these files before they are needed, because Chromium takes a while to make new file names durable.
-    const created = Promise.all((parent ? [] : SOURCE_FILES).map((file) => handle.getFileHandle(file, { create: true })));
+    const created = Promise.all(others.map((file) => handle.getFileHandle(file, { create: true })));
     created.catch(() => {});
     const opened = await openCopies(handle, name);
     try {
@@ -48,15 +47,15 @@ export class Files {
       const numbers = Uint32Array.from(await found);
       const Class = await DirectoryClass;
       const copies = [...opened];
-      const data = await open(`${Class.dataNumber(name, copies, numbers)}`, true);
+      const data = await openFileOf(handle, name, `${Class.dataNumber(name, copies, numbers)}`, true);
       opened.push(data);
       const directory = new Class(name, copies, data, numbers);
-      for (const number of directory.numbered()) directory.adopt(number, await open(`${number}`));
+      for (const number of directory.numbered()) directory.adopt(number, await openFileOf(handle, name, `${number}`, false));
       for (const number of directory.takeUnneeded()) {
         // If this fails, the file is deleted the next time that the log is opened.
         handle.removeEntry(`${number}`).catch(() => {});
       }
-      return new Files(handle, directory);
+      return new Files(handle, directory, opened);
     } catch (error) {
       opened.forEach((file) => file.close());
       throw typed(error);
@@ -68,70 +67,99 @@ export class Files {
    *
    * @param {FileSystemDirectoryHandle} handle
    * @param {Directory} directory
+   * @param {ChargedFile[]} opened
    */
-  constructor(handle, directory) {
+  constructor(handle, directory, opened) {
     this.handle = handle;
     this.directory = directory;
+    this.#opened = opened;
   }
 
-  /** Describes the free space, for an error message. */
+  /** Whether `releaseQuota` has closed a file that is not open again yet. The module must then leave the files alone. */
+  get isReleased() {
+    return this.#opened.some((file) => file.isReleased);
+  }
+
+  /**
+   * Runs a task while all files are open, and then releases quota.
+   *
+   * @template T
+   * @param {() => Promise<T>} task
+   */
+  async use(task) {
+    this.#users++;
+    try {
+      if (this.isReleased) await this.#reopen();
+      return await task();
+    } finally {
+      this.#users--;
+      this.releaseQuota();
+    }
+  }
+
+  /** Closes the files that are charged for much more than their size, and reopens them in the background. Does nothing during `use`. */
+  releaseQuota() {
+    if (this.#users > 0 || this.isReleased) return;
+    for (const file of this.#opened) file.release();
+    // If this fails, the next task tries again.
+    if (this.isReleased) this.#reopening = Promise.allSettled(this.#opened.map((file) => file.reopen()));
+  }
+
+  /** Reopens the released files if it can, and releases none from now on. Must precede closing a log that `use` has used. */
+  async keepOpen() {
+    this.#users++;
+    await this.#reopen().catch(() => {});
+  }
+
+  async #reopen() {
+    const again = async () => {
+      for (const file of this.#opened) await file.reopen().catch((error) => Promise.reject(typed(error)));
+    };
+    await (this.#reopening = Promise.resolve(this.#reopening).then(again, again));
+  }
+
+  /** Describes the use of the quota, for an error message. Browsers do not tell how much is really left. */
   async room() {
-    if (!navigator.storage.estimate) return "the browser does not say how much space is free";
-    const { quota = 0, usage = 0 } = await navigator.storage.estimate();
-    return `the browser reports ${Math.max(quota - usage, 0)} bytes free of the ${quota} that this site may use (it may round them)`;
+    const { usage } = (await navigator.storage.estimate?.().catch(() => undefined)) ?? {};
+    return usage === undefined ? "the browser does not say how much this site has stored" : `this site has stored ${usage} bytes`;
   }
 
   async close() {
+    // A closed file must not be reopened.
+    this.#opened = [];
     this.directory.close();
     this.directory.free();
   }
 }
 
 /**
- * Returns the directory of a log, and creates it if it is missing. The first call takes a browser a while, so call this
- * as early as possible.
+ * Opens a log's files, and passes them to `open`, which closes them if it fails. Leaves no directory after a failure,
+ * unless the log was there before. The caller holds the log's lock.
  *
+ * @template T
+ * @param {Promise<typeof import("./module.js").Directory>} DirectoryClass
  * @param {string} name
+ * @param {boolean} create
+ * @param {(files: Files) => Promise<T>} open
+ * @throws {ProglogError} "NotFound" if there is no such log and `create` is false
  */
-export async function logDirectory(name, create = true) {
-  const root = await rootDirectory(create);
-  return root.getDirectoryHandle(directoryName(name), { create });
-}
-
-/**
- * @param {FileSystemDirectoryHandle} directory
- */
-async function numbersIn(directory) {
-  const numbers = [];
-  for await (const file of directory.keys()) {
-    if (/^\d+$/.test(file)) numbers.push(Number(file));
-  }
-  return numbers;
-}
-
-/** Returns a text that changes when the site's data is deleted. */
-export async function siteId() {
-  const directory = await (await rootDirectory(false)).getDirectoryHandle(SITE, { create: true });
-  for await (const id of directory.keys()) return id;
-  return (await directory.getFileHandle(crypto.randomUUID(), { create: true })).name;
-}
-
-/**
- * Returns whether the browser has the files of a log.
- *
- * @param {string} name
- * @param {string} [file] a file that is created with the log
- * @param {string} [site] an earlier result of `siteId`
- */
-export async function hasFiles(name, file = COPIES[0], site) {
+export async function openLogFiles(DirectoryClass, name, create, open) {
+  DirectoryClass.catch(() => {});
+  const notFound = () => new ProglogError("NotFound", `there is no log "${name}"; check the name, or open it without \`create: false\``);
+  const handle = await logDirectory(name, create).catch((error) => (create ? Promise.reject(typed(error)) : ignoreMissing(error)));
+  if (!handle) throw notFound();
+  let isNew;
   try {
-    if (site) await (await (await rootDirectory(false)).getDirectoryHandle(SITE)).getFileHandle(site);
-    await (await logDirectory(name, false)).getFileHandle(/** @type {string} */ (file));
-    return true;
+    const files = await Files.open(DirectoryClass, name, handle, SOURCE_FILES);
+    isNew = files.directory.names().length === 0;
+    if (create || !isNew) return await open(files);
+    await files.close();
+    throw notFound();
   } catch (error) {
-    if (error instanceof DOMException && error.name === "NotFoundError") return false;
-    // The browser has stored the files, so it refuses only for now.
-    throw new ProglogError("Io", `the site's storage does not answer: ${/** @type {Error} */ (error).message}`);
+    isNew ??= await logBytes(handle).then((bytes) => bytes === undefined, () => false);
+    // If this fails, the directory at worst has an empty log.
+    if (isNew) await removeDirectory(name, handle).catch(() => {});
+    throw error;
   }
 }
 
@@ -143,15 +171,16 @@ export async function hasFiles(name, file = COPIES[0], site) {
  */
 export async function deleteFiles(name) {
   try {
-    const root = await rootDirectory(false);
-    const handle = await root.getDirectoryHandle(directoryName(name));
-    // Open the manifest copies to check that the log is not in use. The browser's own check would miss a log in use
-    // whose files are closed for a moment.
-    const copies = await openCopies(handle, name);
-    copies.forEach((copy) => copy.close());
-    await root.removeEntry(directoryName(name), { recursive: true });
+    // Version 0.7.0 may have created a second directory for the name.
+    for (let handle; (handle = await logDirectory(name, false).catch(ignoreMissing)); ) {
+      // Open the manifest copies to check that the log is not in use. The browser's own check would miss a log in use
+      // whose files are closed for a moment.
+      const copies = await openCopies(handle, name);
+      copies.forEach((copy) => copy.close());
+      await removeDirectory(name, handle).catch(ignoreMissing);
+    }
   } catch (error) {
-    if (!(error instanceof DOMException && error.name === "NotFoundError")) throw typed(error);
+    throw typed(error);
   }
 }
 
@@ -173,12 +202,13 @@ async function openCopies(handle, name) {
 /**
  * @param {FileSystemDirectoryHandle} handle
  * @param {string} name of the log
- * @param {string} file
+ * @param {string} fileName
  * @param {boolean} create
  */
-export async function openFileOf(handle, name, file, create) {
+export async function openFileOf(handle, name, fileName, create) {
   try {
-    return await openFile(await handle.getFileHandle(file, { create }));
+    const file = await handle.getFileHandle(fileName, { create });
+    return new ChargedFile(file, await openFile(file), !COPIES.includes(fileName));
   } catch (error) {
     // WebKitGTK defines `createSyncAccessHandle`, but every call fails.
     if (error instanceof DOMException && error.name === "NotSupportedError") throw unsupported();
@@ -186,43 +216,4 @@ export async function openFileOf(handle, name, file, create) {
     const message = `the log "${name}" is open in another tab or worker; close it there, or use it from there`;
     throw new ProglogError("Locked", message);
   }
-}
-
-/** @param {boolean} create */
-async function rootDirectory(create) {
-  const isSupported = typeof FileSystemFileHandle !== "undefined" && "createSyncAccessHandle" in FileSystemFileHandle.prototype;
-  const root = isSupported && (await navigator.storage?.getDirectory?.().catch(ignoreRefusal));
-  if (!root) throw unsupported();
-  return root.getDirectoryHandle(ROOT, { create });
-}
-
-function unsupported() {
-  const advice = "use a current browser, https (or localhost), and no private window";
-  return new ProglogError("Unsupported", `the browser does not let this page store files; ${advice}`);
-}
-
-/**
- * Rethrows a quota error. Ignores other errors, which mean that storage is denied, as in Firefox's private windows.
- *
- * @param {unknown} error
- */
-function ignoreRefusal(error) {
-  if (error instanceof DOMException && error.name === "QuotaExceededError") throw typed(error);
-  return undefined;
-}
-
-/**
- * Returns the name of a log's directory, in characters that every file system accepts.
- *
- * @param {string} name
- */
-function directoryName(name) {
-  return `log-${encodeURIComponent(name)}`;
-}
-
-/** @param {unknown} error */
-function typed(error) {
-  if (!(error instanceof DOMException)) return error;
-  const isFull = error.name === "QuotaExceededError";
-  return new ProglogError(isFull ? "StorageFull" : "Io", `${error.name}: ${error.message}`);
 }

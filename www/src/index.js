@@ -3,6 +3,7 @@
 
 import { LogBase } from "./base.js";
 import { LOG_OPTIONS, checkArchive, checkDurability, checkLimits, checkName, checkOptions, invalid } from "./check.js";
+import { listLogs, typed } from "./directories.js";
 import { ProglogError } from "./error.js";
 import { json } from "./json.js";
 import { keptKeys } from "./kept.js";
@@ -19,7 +20,7 @@ export { ProglogError, json, positionAfter };
 /** @typedef {import("./base.js").NewRecord} NewRecord */
 /** @typedef {import("./base.js").RecordOptions} RecordOptions */
 /** @typedef {import("./base.js").AppendOptions} AppendOptions */
-/** @typedef {import("./consumer.js").DisposableConsumer} Consumer */
+/** @typedef {import("./consumer.js").Consumer} Consumer */
 /** @typedef {import("./base.js").ConsumerOptions} ConsumerOptions */
 /** @typedef {import("./base.js").Durability} Durability */
 /** @typedef {import("./base.js").Kind} Kind */
@@ -31,6 +32,8 @@ export { ProglogError, json, positionAfter };
 const OPTIONS = [...LOG_OPTIONS, "persist", "workerUrl", "worker"];
 /** Maximum length of a URL-encoded log name, which becomes part of a directory name. */
 const NAME_BYTES_MAX = 200;
+/** Matches the name under which replica.js stores a user's replicas. */
+const REPLICAS = /^:replicas:[\da-f]{32}$/;
 
 /**
  * @typedef {object} Options
@@ -53,22 +56,24 @@ const NAME_BYTES_MAX = 200;
  */
 export class Log extends LogBase {
   /**
-   * Opens the log with this name, and creates it if it does not exist. Recovers the log after an unclean stop. Any
-   * number of tabs and workers can have it open. One of them, the leader, has the files open, and its options apply to
-   * all.
+   * Opens the log with this name, and by default creates it if it does not exist. Recovers the log after an unclean
+   * stop. Any number of tabs and workers can have it open. One of them, the leader, has the files open, and its options
+   * apply to all.
    *
    * @param {string} name
-   * @param {Options} [options]
+   * @param {Options & { create?: boolean }} [options] with `create: false`, a missing log is not created
    * @returns {Promise<Log>}
-   * @throws {ProglogError} "Unavailable" if the tab that has the files does not answer for 10 s
+   * @throws {ProglogError} "NotFound" if the log is missing and `create` is false; "Unavailable" if the tab that has the
+   *   files does not answer for 10 s
    */
   static async open(name, options = {}) {
+    checkArguments(name, options, "Log.open", [...OPTIONS, "create"]);
     return openLog(name, options);
   }
 
   /**
    * Creates a log from a tar archive of a log's directory, and opens it. {@link Log.export} and `tar` make such
-   * archives.
+   * archives. A failed import leaves nothing behind.
    *
    * @param {string} name the name of the new log, which no other log may have
    * @param {Blob | BufferSource} archive
@@ -77,7 +82,22 @@ export class Log extends LogBase {
    * @throws {ProglogError}
    */
   static async import(name, archive, options = {}) {
+    checkArguments(name, options, "Log.import", OPTIONS);
     return openLog(name, options, checkArchive(archive));
+  }
+
+  /**
+   * Returns this site's logs, sorted by name, without opening them. `bytes` is the size of a log's records and indexes,
+   * with some free space while the log is open.
+   *
+   * @param {Record<string, never>} [options] there are none yet
+   * @returns {Promise<{ name: string, bytes: number }[]>}
+   * @throws {ProglogError}
+   */
+  static async list(options = {}) {
+    if (typeof options !== "object" || options === null || Object.keys(options).length > 0) throw invalid("Log.list takes no arguments; filter its result instead");
+    checkSupport();
+    return listLogs().catch((error) => Promise.reject(typed(error)));
   }
 
   /**
@@ -88,8 +108,8 @@ export class Log extends LogBase {
    * @throws {ProglogError} "Locked" if it is open
    */
   static async delete(name, options = {}) {
-    checkLogName(name);
-    checkOptions(options, "a log", OPTIONS);
+    // Accept all options, so that an app can pass the object with which it opens its logs.
+    checkArguments(name, options, "Log.delete", OPTIONS);
     checkSupport();
     await once(workerOf(options, spawn), "delete", [name]);
     for (const key of keptKeys(name)) localStorage.removeItem(key);
@@ -98,23 +118,40 @@ export class Log extends LogBase {
 
 /**
  * @param {string} name
- * @param {Options} options
+ * @param {Options & { create?: boolean }} options
  * @param {Blob} [tar]
  */
 async function openLog(name, options, tar) {
+  const { create = true, persist, wasmUrl, worker, workerUrl, ...own } = options;
+  const [tab, persisted] = await openTab({ name, options: own, tar, create }, options, spawn);
+  return new Log(tab, own.durability ?? "synced", persisted, (consumer) => holdIfFree(scope(name, "consumer", consumer)));
+}
+
+/**
+ * @param {unknown} name
+ * @param {Options & { create?: boolean }} options
+ * @param {string} method
+ * @param {string[]} known the names of the method's options
+ */
+function checkArguments(name, options, method, known) {
   checkLogName(name);
-  checkOptions(options, "a log", OPTIONS);
-  const { persist, wasmUrl, worker, workerUrl, ...own } = options;
-  checkLimits(own);
-  const { durability = "synced" } = own;
+  checkOptions(options, method, known);
+  checkLimits(options);
+  const { durability = "synced", create, persist, wasmUrl, worker, workerUrl } = options;
   checkDurability(durability);
-  const [tab, persisted] = await openTab({ name, options: own, tar }, options, spawn);
-  return new Log(tab, durability, persisted, (consumer) => holdIfFree(scope(name, "consumer", consumer)));
+  for (const [option, value] of Object.entries({ create, persist })) {
+    if (value !== undefined && typeof value !== "boolean") throw invalid(`${option} must be true or false`);
+  }
+  for (const [option, url] of Object.entries({ wasmUrl, workerUrl })) {
+    if (url !== undefined && typeof url !== "string" && typeof url?.href !== "string") throw invalid(`${option} must be a string or a URL`);
+  }
+  if (worker !== undefined && typeof worker !== "function") throw invalid("worker must be a function that returns a new Worker");
 }
 
 /** @param {unknown} name */
 function checkLogName(name) {
   checkName(name, "log name");
+  if (REPLICAS.test(/** @type {string} */ (name))) throw invalid(`the name "${name}" is reserved for replicas; give another name`);
   try {
     if (encodeURIComponent(/** @type {string} */ (name)).length <= NAME_BYTES_MAX) return;
   } catch {

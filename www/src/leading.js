@@ -2,8 +2,8 @@
 // tabs as their leader; see tabs.js.
 
 import init from "../dist/proglog.js";
+import { hasFiles, prefetchRoot, siteId } from "./directories.js";
 import { ProglogError, onTrap, sendError } from "./error.js";
-import { hasFiles, logDirectory, siteId } from "./files.js";
 import { Leader } from "./leader.js";
 import { LeaderLock, workerId } from "./leader_lock.js";
 import { hold, newId, scope } from "./scope.js";
@@ -182,8 +182,7 @@ async function open(call) {
   const { name, wasmUrl, wasOpen, isInMemory } = call;
   ({ site } = call);
   const module = load(wasmUrl);
-  // Find the directory now, so that the log opens faster later.
-  if (!wasOpen && !isInMemory) logDirectory(name).catch(() => {});
+  if (!wasOpen && !isInMemory) prefetchRoot(call.create ?? true);
   // Hold a lock for this worker's lifetime. The tab detects the worker's end when the browser releases it.
   const held = hold(scope(name, "worker", workerId)).catch((error) => isInMemory || Promise.reject(error));
   // A replacement may fail many times without a network, so it must not disturb the leader before it has the module.

@@ -4,7 +4,10 @@ import { unknownCall } from "./error.js";
 import { REST_AFTER_MS } from "./visibility.js";
 
 /** @typedef {import("./open_log.js").OpenLog} OpenLog */
-/** @typedef {{ log: OpenLog, leave: () => void }} Opened `leave` releases the files lock */
+/** @typedef {{ log: OpenLog, files: import("./files.js").Files, leave: () => void }} Opened `leave` releases the files lock */
+
+/** When a log that has no call yet releases the quota that opening took. At once would delay its first call. */
+const RELEASED_AFTER_MS = 50;
 
 export class RestingLog {
   #open;
@@ -29,6 +32,7 @@ export class RestingLog {
     this.#opened = opened;
     this.#offsets = opened.log.offsets;
     this.#open = open;
+    setTimeout(() => this.#opened?.files.releaseQuota(), RELEASED_AFTER_MS);
   }
 
   get offsets() {
@@ -70,7 +74,8 @@ export class RestingLog {
     clearTimeout(this.#timer);
     if (!opened) return this.#closed;
     [this.#offsets, this.#opened] = [this.offsets, undefined];
-    const closed = opened.log.close().finally(opened.leave);
+    // If a file cannot be reopened, closing reports whether that loses records.
+    const closed = opened.files.keepOpen().then(() => opened.log.close()).finally(opened.leave);
     this.#closed = closed.catch(() => {});
     return closed;
   }
@@ -83,7 +88,7 @@ export class RestingLog {
       /** @type {Opened} */
       const opened = this.#opened ?? (await this.#closed.then(this.#open));
       this.#opened = opened;
-      return await call(opened.log);
+      return await opened.files.use(() => call(opened.log));
     } finally {
       this.#isInUse = false;
       this.#restIn(REST_AFTER_MS);
@@ -97,10 +102,10 @@ export class RestingLog {
   }
 
   #rest() {
-    const log = this.#opened?.log;
+    const { log, files } = this.#opened ?? {};
     this.#report ??= log?.recoveryReport();
     // If the sync fails, keep the log open, so that the next call reports that records may be lost.
-    const synced = log && log.offsets.durableOffset < log.offsets.nextOffset ? log.sync() : Promise.resolve();
+    const synced = log && files && log.offsets.durableOffset < log.offsets.nextOffset ? files.use(() => log.sync()) : Promise.resolve();
     synced.then(() => (this.#isInUse ? undefined : this.close())).catch(() => {});
   }
 }

@@ -9,7 +9,7 @@ const RELEASED_WITHIN_MS = 1000;
  * Returns the name of a lock or a channel. Encodes the log's name, so that no two logs share a lock.
  *
  * @param {string} name of the log
- * @param {"tab" | "worker" | "files" | "ship" | "kept" | "left" | "consumer"} [what]
+ * @param {"tab" | "worker" | "files" | "ship" | "kept" | "left" | "consumer" | "directory"} [what]
  * @param {string} [id]
  */
 export function scope(name, what, id) {

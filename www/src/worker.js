@@ -4,7 +4,7 @@ import { Directory } from "../dist/proglog.js";
 import { ProglogError } from "./error.js";
 import { ExportedLog } from "./exported.js";
 import { checkMemory } from "./exports.js";
-import { Files, deleteFiles } from "./files.js";
+import { deleteFiles, openLogFiles } from "./files.js";
 import { checkFiles, serve } from "./leading.js";
 import { openFile } from "./open_file.js";
 import { OpenLog } from "./open_log.js";
@@ -19,17 +19,19 @@ const DELETED_WITHIN_MS = 1000;
 serve({
   remove: deleteLog,
   async open(call, module, enter) {
-    const { name, options } = call;
+    const { name, options, create = true } = call;
     const [sequences, revisions] = [new Sequences(), new Revisions()];
     /** @param {boolean} isFirst */
     const open = async (isFirst) => {
       const leave = await enter();
       try {
         if (!isFirst) await checkFiles(name);
-        const files = await Files.open(module.then(() => Directory), name);
-        const [exports, tar] = [await module, isFirst ? call.tar : undefined];
-        files.checkMemory = (bytes) => checkMemory(exports, bytes);
-        return { log: await OpenLog.open({ ...call, tar, sequences, revisions }, files, sourceFilesIn(files.handle), () => new ExportedLog(exports, name, options)), leave };
+        return await openLogFiles(module.then(() => Directory), name, create, async (files) => {
+          const [exports, tar] = [await module, isFirst ? call.tar : undefined];
+          files.checkMemory = (bytes) => checkMemory(exports, bytes);
+          const openModule = () => new ExportedLog(exports, name, options);
+          return { log: await OpenLog.open({ ...call, tar, sequences, revisions }, files, sourceFilesIn(files.handle), openModule), files, leave };
+        });
       } catch (error) {
         leave();
         throw error;

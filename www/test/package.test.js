@@ -266,7 +266,7 @@ test("where the browser gives no more room that is told, all is readable, and ap
   console.log(`Full after ${first.appended} records of ${second} bytes: ${first.message}`);
   assert.equal(first.kind, "StorageFull");
   assert.equal(first.name, "ProglogError");
-  assert.match(first.message, / bytes free of the .* open the log again/);
+  assert.match(first.message, /this site has stored \d+ bytes/);
   assert.ok(first.appended > 10 && first.appended < 200, `${first.appended}`);
   assert.ok(read.next >= first.appended);
   assert.deepEqual([read.last, read.poisoned], [second, "Poisoned"]);

@@ -2,8 +2,9 @@
 // system, or in memory.
 
 import { Directory } from "../../dist/proglog.js";
+import { ignoreMissing, logDirectory } from "../directories.js";
 import { ExportedLog } from "../exported.js";
-import { Files, logDirectory, openFileOf } from "../files.js";
+import { Files, openFileOf } from "../files.js";
 import { serve } from "../leading.js";
 import { whenUnlocked } from "../open_file.js";
 import { Hub } from "./hub.js";
@@ -45,7 +46,8 @@ serve({
     };
     return new Hub({
       open: (name) => inDirectory(async (parent) => {
-        const [files, leave] = [await Files.open(Promise.resolve(Directory), name, parent), await enter()];
+        const handle = await parent.getDirectoryHandle(name, { create: true });
+        const [files, leave] = [await Files.open(Promise.resolve(Directory), name, handle), await enter()];
         return { files: { directory: files.directory, close: () => files.close().finally(leave) }, open: (options) => new ExportedLog(exports, name, options) };
       }),
       async space() {
@@ -61,7 +63,7 @@ serve({
         return names;
       }),
       stamp: (name) => inDirectory(async (parent) => {
-        const log = await parent.getDirectoryHandle(name).catch((error) => (error.name === "NotFoundError" ? undefined : Promise.reject(error)));
+        const log = await parent.getDirectoryHandle(name).catch(ignoreMissing);
         // Return an empty stamp on failure, because a browser may refuse to inspect an open file.
         return log?.getFileHandle(DATA).then((file) => file.getFile()).then(({ size, lastModified }) => `${size} ${lastModified}`, () => "");
       }),
