@@ -26,7 +26,7 @@ import { withTrialLog } from "./trial_log.js";
 const OPEN_AGAIN_MS = 1000;
 const WHERE_OPEN = { leader: "files open in this tab", follower: "files open in another tab" };
 
-// The view is made once, and keeps its log open while another view is shown.
+// The view is made once, and keeps its log open and shipping while another view is shown.
 const root = copyOf("disk");
 const section = (/** @type {string} */ name) => find(root, `section.${name}`);
 const browserLog = new BrowserLog();
@@ -67,7 +67,7 @@ const note = new Status(find(front, ".picture .status"));
 const dump = new Dump(section("bytes"));
 const shipping = new Shipping(section("shipping"), browserLog);
 const storage = new Storage(section("kept"), browserLog, {
-  onDelete: () => shipping.stop(),
+  onDelete: () => shipping.stop("Shipping stopped, because you asked to delete the log."),
   onReopened(isDeleted) {
     if (isDeleted) shipping.forget();
     forget();
@@ -112,7 +112,7 @@ let chosenOfServer;
 let shows = 0;
 /** The latest attempt to open this browser's log. */
 let opening = Promise.resolve();
-/** The latest removal. Each waits for the one before, so that two clicks remove two segments. */
+/** The latest removal. Each waits for the one before, so that it finds the next segment. */
 let removing = Promise.resolve();
 
 async function removeOldestSegment() {
@@ -243,6 +243,7 @@ export function open(parent, signal) {
   for (const button of front.querySelectorAll("button")) button.disabled = false;
   for (const host of hosts) host.showLast();
   if (!HAS_SERVER) return () => {};
+  void shipping.checkStream();
   if (session.allows("read", "/")) remote.follow();
   else remote.showState("failed", "This token may not read the log at /; log in with one that may.");
   signal.addEventListener("abort", () => {
@@ -251,7 +252,6 @@ export function open(parent, signal) {
     if (chosen === undefined) forget();
     controls.clear();
     remote.stop();
-    shipping.stop();
   });
   return ({ name, query }) => {
     const offset = offsetOf(query.get("record") ?? "");

@@ -64,7 +64,7 @@ export class Login {
 
   /** Forgets the token, and shows the form. @param {string} why */
   #ask(why) {
-    session.token = session.grant = undefined;
+    session.logOut();
     this.#holder.hidden = true;
     this.#onChange();
     this.#status ??= this.#showForm();

@@ -13,7 +13,8 @@ import { Stored } from "./stored.js";
 /** @type {Stored<string>} */
 const stored = new Stored("sessionStorage", "token");
 
-class Session {
+/** Dispatches "logout" when the page loses its token and permissions. */
+class Session extends EventTarget {
   #token = stored.get();
   /** The page's permissions. Undefined until login succeeds. @type {Grant | undefined} */
   grant;
@@ -28,6 +29,11 @@ class Session {
   set token(token) {
     this.#token = token;
     stored.set(token);
+  }
+
+  logOut() {
+    this.token = this.grant = undefined;
+    this.dispatchEvent(new Event("logout"));
   }
 
   /** @returns {Record<string, string>} */

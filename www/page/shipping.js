@@ -25,11 +25,13 @@ import { count, counted, duration, nameText, reason, size } from "./text.js";
  * @type {Stored<{ stream: string, holder: string }>}
  */
 const stored = new Stored("localStorage", "shipping");
+/** Set while this tab ships, so that it can tell after a reload. @type {Stored<true>} */
+const wasShipping = new Stored("sessionStorage", "shipping");
 
 /** Replaces the package's messages, whose advice is for programmers. @type {Record<string, string>} */
 const FAILURES = {
   Refused: "Shipping stopped, because the server refused the records. If the stream was deleted or ended, ship again to begin a new one.",
-  Gap: "Shipping stopped, because the server lost records that this log no longer has. Ship again to send the rest.",
+  Gap: "Shipping stopped, because the server lacks records that this log no longer has. Ship again to send the rest.",
 };
 
 export class Shipping {
@@ -53,13 +55,25 @@ export class Shipping {
     this.#bar = /** @type {HTMLProgressElement} */ (find(section, "progress"));
     this.#status = new Status(find(section, ".ship .status"));
     this.#report = find(section, ".report");
-    this.#button.addEventListener("click", () => (this.#run ? this.stop() : this.#ship()));
+    this.#button.addEventListener("click", () => (this.#run ? this.stop("Stopped.") : this.#ship()));
+    session.addEventListener("logout", () => this.stop("Shipping stopped, because you were logged out. Ship again to continue."));
+    if (wasShipping.get()) this.#status.say("Shipping stopped when the page was left or reloaded. Ship again to continue.");
+    wasShipping.set(undefined);
     const downloaded = new Status(find(section, ".download .status"));
     find(section, "[name=download]").addEventListener("click", () => downloaded.tell(() => this.#download()));
   }
 
-  stop() {
-    this.#run?.stopped.abort();
+  /** @param {string} message tells the user why */
+  stop(message) {
+    this.#run?.stopped.abort(message);
+  }
+
+  /** Stops if the stream was deleted or ended. Otherwise only the next record would reveal that. */
+  async checkStream() {
+    const run = this.#run;
+    if (run?.progress && !(await takesRecords(this.#stream, run.stopped.signal).catch(() => true))) {
+      run.stopped.abort("Shipping stopped, because the stream was deleted or ended. Ship again to begin a new one.");
+    }
   }
 
   /** Makes the next run use a new stream, because the log is a new one. */
@@ -99,13 +113,16 @@ export class Shipping {
       run.progress = progress;
       void this.update();
     };
+    wasShipping.set(true);
     try {
       this.#stream = await openStream(signal);
       await this.#log.syncTo(SERVER_URL + pathOf("stream", this.#stream), { signal, headers: () => session.headers, onProgress });
+      this.#status.say("Shipping stopped, because the log was closed.");
     } catch (error) {
       if (!signal.aborted) this.#status.say(FAILURES[/** @type {{ kind?: string }} */ (error).kind ?? ""] ?? reason(error), true);
     }
-    if (signal.aborted) this.#status.say("Stopped.");
+    if (signal.aborted) this.#status.say(signal.reason);
+    wasShipping.set(undefined);
     this.#run = undefined;
     this.#describe();
     this.#bar.hidden = true;
@@ -134,15 +151,21 @@ export class Shipping {
 /** Returns the stream of earlier runs if it still takes records, or else creates one. @param {AbortSignal} signal */
 async function openStream(signal) {
   const [earlier, holder] = [stored.get(), session.grant?.name ?? ""];
-  if (earlier?.holder === holder) {
-    const response = await request(pathOf("stream", earlier.stream), { method: "HEAD", signal }).catch((error) => {
-      if (![403, 404, 410].includes(error.status)) throw error;
-    });
-    if (response && !response.headers.has("stream-closed")) return earlier.stream;
-  }
+  if (earlier?.holder === holder && (await takesRecords(earlier.stream, signal))) return earlier.stream;
   const stream = newStreamName("demo/shipped-");
   const headers = { "content-type": "application/octet-stream", "stream-ttl": `${TTL_SECONDS}` };
   await request(pathOf("stream", stream), { method: "PUT", headers, signal });
   stored.set({ stream, holder });
   return stream;
+}
+
+/**
+ * @param {string} stream
+ * @param {AbortSignal} signal
+ */
+async function takesRecords(stream, signal) {
+  const response = await request(pathOf("stream", stream), { method: "HEAD", signal }).catch((error) => {
+    if (![403, 404, 410].includes(error.status)) throw error;
+  });
+  return response?.headers.has("stream-closed") === false;
 }
