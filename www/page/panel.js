@@ -41,6 +41,8 @@ export class Panel {
   #why;
   /** Incremented by `follow` and `stop`. The loop in `#follow` exits when this number changes. */
   #following = 0;
+  /** The lowest and the next offset that are shown. */
+  #range = "";
 
   /**
    * @param {HTMLElement} card
@@ -112,18 +114,18 @@ export class Panel {
       if (this.#input("follow").checked) this.follow();
     });
     this.#list.onChoose = (record) => this.#choose(record);
-    this.#list.onBeyond = (offset) => this.#run(async () => this.#choose(await this.#listFrom(offset)));
+    this.#list.onBeyond = (offset) => this.#run(async () => {
+      const { lowestOffset, nextOffset } = await this.#subject.offsets();
+      if (offset >= lowestOffset && offset < nextOffset) this.#choose(await this.#listFrom(offset));
+    });
   }
 
   /** @param {() => Promise<void>} action */
   #run(action) {
     this.#last = this.#last.then(async () => {
-      try {
-        await action();
-      } catch (error) {
-        this.#say(reason(error), true);
-      }
+      const failure = await action().catch(reason);
       await this.#showOffsets().catch(() => {});
+      if (failure) this.#say(failure, true);
     });
   }
 
@@ -213,6 +215,10 @@ export class Panel {
     const offsets = await this.#subject.offsets();
     if (following !== this.#following) return offsets;
     const { lowestOffset, nextOffset, durableOffset } = offsets;
+    // A failed action's message may describe the log as it was.
+    const range = `${lowestOffset} ${nextOffset}`;
+    if (range !== this.#range && !this.#why && this.#section.querySelector(".status.failed")) this.#say("");
+    this.#range = range;
     const hint = this.#input("follow").checked ? "" : "Follow the end to list the latest records.";
     setText(find(this.#section, ".none"), nextOffset === lowestOffset ? "No records." : hint);
     describeIn(find(this.#section, ".offsets"), [

@@ -16,6 +16,7 @@ const VISIBLE_ROWS = 12;
 const RETRY_MS = 1000;
 /** Pause between list updates while following the stream's end, so that one update covers many records. */
 const DRAWN_MS = 100;
+const PLACE_ADVICE = "Type an offset such as 42, an age such as 1h, or a time such as 2026-12-31T23:59:59Z.";
 
 export class RecordBrowser {
   #root;
@@ -27,6 +28,9 @@ export class RecordBrowser {
   #list;
   #follows;
   #slider;
+  #status;
+  /** The target of the latest jump, while the stream has no record there. @type {{ place: string, offset: bigint } | undefined} */
+  #missed;
   /** @type {Bounds | undefined} */
   #bounds;
   /** @type {Filter} */
@@ -58,6 +62,7 @@ export class RecordBrowser {
     this.#list = new RecordList(this.#scrolled, `Records of ${nameText(name)}`, ROWS_MAX);
     this.#follows = control(root, "follow");
     this.#slider = control(root, "position");
+    this.#status = new Status(find(root, ".status"));
     signal.addEventListener("abort", () => this.#filling?.abort());
     this.#listen();
   }
@@ -83,12 +88,12 @@ export class RecordBrowser {
       this.#scrolled.style.setProperty("--offset-width", `${Math.max(`${bounds.next}`.length, 5) + 3}ch`);
       this.#scrolled.style.setProperty("--rows", `${Math.min(Number(bounds.next - bounds.lowest) + 2, VISIBLE_ROWS)}`);
     }
+    this.#drawMissed();
     if (isValid) this.#wake();
     else this.#begin(this.#follows.checked ? undefined : (this.#list.top?.offset ?? this.#start));
   }
 
   #listen() {
-    const status = new Status(find(this.#root, ".status"));
     this.#list.onChoose = ({ offset }) => this.#onChoose(offset);
     this.#scrolled.addEventListener("scroll", () => {
       const { scrollTop, scrollHeight, clientHeight } = this.#scrolled;
@@ -97,7 +102,7 @@ export class RecordBrowser {
     });
     this.#follows.addEventListener("change", () => this.#follows.checked && this.#begin(undefined));
     this.#slider.addEventListener("input", () => this.#begin((this.#bounds?.lowest ?? 0n) + BigInt(this.#slider.valueAsNumber)));
-    onSubmit(find(this.#root, ".jump"), () => status.tell(() => this.#jump(control(this.#root, "place").value.trim())));
+    onSubmit(find(this.#root, ".jump"), () => this.#jump(control(this.#root, "place").value.trim()));
     const form = find(this.#root, ".filter");
     const filter = () => {
       this.#filter = { key: control(form, "key").value, text: control(form, "text").value };
@@ -114,18 +119,44 @@ export class RecordBrowser {
 
   /** @param {string} place an offset, a time, or a duration before now */
   async #jump(place) {
-    // Also accept times in the page's display format, by converting them to ISO 8601.
-    const since = encodeURIComponent(place.replace(" UTC", "Z").replace(/^(\d+-\d+-\d+) /, "$1T"));
-    /** @type {bigint} */
-    const offset = offsetOf(place) ?? (await requestJson(`${pathOf("info", this.#name)}?since=${since}`, { signal: this.#signal })).first_since;
-    const { lowest = 0n, next = 0n } = this.#bounds ?? {};
-    if (offset < lowest || offset >= next) {
-      throw new RangeError(lowest === next ? "The stream has no records" : `There is no record at ${place}; the offsets are ${lowest} to ${next - 1n}`);
-    }
+    this.#missed = undefined;
+    this.#status.say("");
+    const offset = offsetOf(place) ?? (await this.#firstSince(place));
+    if (offset === undefined) return;
+    this.#missed = { place, offset };
+    this.#drawMissed();
+    if (this.#missed) return;
     this.#list.mark(offset);
     this.#begin(offset);
     this.#onChoose(offset);
-    return "";
+  }
+
+  /**
+   * Returns the offset of the first record since a time, or reports the failure.
+   *
+   * @param {string} time
+   * @returns {Promise<bigint | undefined>}
+   */
+  async #firstSince(time) {
+    // Also accept times in the page's display format, by converting them to ISO 8601.
+    const since = encodeURIComponent(time.replace(" UTC", "Z").replace(/^(\d+-\d+-\d+) /, "$1T"));
+    const info = await requestJson(`${pathOf("info", this.#name)}?since=${since}`, { signal: this.#signal }).catch((error) => {
+      this.#status.say(error.status === 400 ? `“${time}” is not an offset or a time. ${PLACE_ADVICE}` : reason(error), true);
+    });
+    return info?.first_since;
+  }
+
+  /** Says why the latest jump failed, in terms of the stream as it is now. */
+  #drawMissed() {
+    if (!this.#missed) return;
+    const { place, offset } = this.#missed;
+    const { lowest = 0n, next = 0n } = this.#bounds ?? {};
+    if (offset >= lowest && offset < next) {
+      this.#missed = undefined;
+      this.#status.say("");
+    } else {
+      this.#status.say(lowest === next ? "The stream has no records." : `There is no record at ${place}; the offsets are ${lowest} to ${next - 1n}.`, true);
+    }
   }
 
   /** Empties the list, and fills it again around an offset. @param {bigint | undefined} start undefined for the end */

@@ -90,7 +90,7 @@ export function askToRedact(name, offset, signal, onDone) {
       if (error.status === 409) {
         keepsState = false;
         find(dialog, "[type=submit]").textContent = "Redact, and lose the summary";
-        // A repeated key press must not confirm this.
+        // A second press of Enter must not confirm this.
         control(dialog, "cancel").focus();
       }
       throw error;
@@ -120,6 +120,21 @@ function confirmation(verb, object, consequence) {
 }
 
 /**
+ * Rewords a message of the server, which names the headers and parameters that the page sent for the user.
+ *
+ * @param {HTMLFormElement} form
+ * @param {string} message
+ */
+function inTermsOf(form, message) {
+  const labelOf = (/** @type {string} */ header) => form.querySelector(`[name=${header.toLowerCase()}]`)?.closest("label")?.textContent?.trim();
+  return message
+    .replace(/^Stream-Fork-Offset is not an offset of .*/, "The stream does not have this offset; give another, or leave it empty for all records.")
+    .replace(" with keep_state=false", "")
+    // Leave quoted text alone: it is a stream's name.
+    .replace(/"[^"]*"|\b(stream-[a-z-]+)/gi, (text, header) => (header && labelOf(header) ? `“${labelOf(header)}”` : text));
+}
+
+/**
  * Shows a dialog until it is cancelled or its action has succeeded.
  *
  * @param {HTMLElement} root
@@ -143,7 +158,7 @@ function ask(root, signal, action) {
       close();
       finish();
     } catch (error) {
-      new Status(find(dialog, ".status")).say(reason(error), true);
+      new Status(find(dialog, ".status")).say(inTermsOf(form, reason(error)), true);
     }
     isBusy = false;
   });

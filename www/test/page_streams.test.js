@@ -457,7 +457,7 @@ test("a redaction asks again before it deletes the only copy of a state", async 
   await newTab("#/streams/doc?record=1");
   await button("Redact").click();
   await dialog().getByRole("button", { name: "Redact" }).click();
-  await dialog().getByText("the only copy").waitFor();
+  assert.doesNotMatch(await dialog().getByText("the only copy").innerText(), /keep_state/);
   await send("GET", "summary/doc");
   await dialog().getByRole("button", { name: "Redact, and lose the summary" }).click();
   await said(region("Record 1"), "Redacted record 1.");
