@@ -1,12 +1,12 @@
 // Reads a stream's records in either direction, and keeps excerpts of those that match a filter.
 
-import { decodeFrames, toBytes } from "../frame.js";
+import { decodeFrames } from "../frame.js";
 import { EXCERPT_BYTES } from "./records.js";
 import { ServerError, pathOf, request } from "./server.js";
 
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
 /** @typedef {import("./records.js").Excerpt} Excerpt */
-/** @typedef {{ key: string, text: string }} Filter an exact key and a substring of the value; "" matches all */
+/** @typedef {{ key: string, text: string }} Filter a whole key and a part of the value, in any case; "" matches all */
 /** @typedef {{ found: Excerpt[], reached: bigint }} Step the matches, and the offset that the search has reached */
 
 /** Maximum number of matches per step. */
@@ -14,8 +14,7 @@ export const STEP_RECORDS = 100;
 const READ_BYTES_MIN = 16 << 10;
 const READ_BYTES_MAX = 1 << 20;
 
-/** Decodes each byte as one character, so that a string search can find byte sequences. */
-const bytewise = new TextDecoder("latin1");
+const utf8 = new TextDecoder("utf-8", { ignoreBOM: true });
 
 export class RecordSearch {
   #name;
@@ -35,8 +34,8 @@ export class RecordSearch {
   constructor(name, { key, text }, signal) {
     this.#name = name;
     this.#signal = signal;
-    this.#key = bytewise.decode(toBytes(key));
-    this.#text = bytewise.decode(toBytes(text));
+    this.#key = key.toUpperCase();
+    this.#text = text.toUpperCase();
   }
 
   get isFiltered() {
@@ -92,7 +91,7 @@ export class RecordSearch {
       if (next <= from) throw new RangeError(`the stream no longer has the offset ${from}`);
       this.#density = frames.length / Number(next - from);
       // Search the raw bytes first, to avoid decoding the many responses without a match.
-      const all = this.isFiltered ? bytewise.decode(frames) : "";
+      const all = this.isFiltered ? upperCaseOf(frames) : "";
       const records = all.includes(this.#key) && all.includes(this.#text) ? decodeFrames(frames) : [];
       return { matches: records.filter((it) => it.offset < end && this.#matches(it)), next: next < end ? next : end, bytes: frames.length };
     } catch (error) {
@@ -106,7 +105,7 @@ export class RecordSearch {
 
   /** @param {LogRecord} record */
   #matches({ key, value }) {
-    return (!this.#key || bytewise.decode(key) === this.#key) && (!this.#text || bytewise.decode(value).includes(this.#text));
+    return (!this.#key || upperCaseOf(key) === this.#key) && (!this.#text || upperCaseOf(value).includes(this.#text));
   }
 }
 
@@ -134,6 +133,11 @@ export async function readRecord(name, offset, signal) {
 async function readFrames(name, from, bytesMax, signal) {
   const response = await request(`${pathOf("records", name)}?from=${from}&bytes_max=${bytesMax}`, { signal });
   return { frames: new Uint8Array(await response.arrayBuffer()), next: BigInt(response.headers.get("next-offset") ?? from) };
+}
+
+/** Upper case is used because, unlike lower case, it does not depend on the adjacent letters. @param {Uint8Array | undefined} bytes */
+function upperCaseOf(bytes) {
+  return utf8.decode(bytes).toUpperCase();
 }
 
 /** Copies the displayed parts of a record, so that the response buffer can be freed. @param {Excerpt} record */

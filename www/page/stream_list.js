@@ -141,7 +141,7 @@ export class StreamList {
     this.#link();
     this.#next = next;
     const isEmpty = this.#body.rows.length === 0;
-    const none = after ? "No more streams." : prefix ? "No name begins like this." : "No streams yet.";
+    const none = after ? "No more streams." : prefix ? "No name begins like this. Names are case-sensitive." : "No streams yet.";
     find(this.#root, "table").hidden = isEmpty;
     setText(find(this.#root, ".none"), isEmpty ? none : "");
     find(this.#root, ".pages").hidden = !after && next === undefined;
