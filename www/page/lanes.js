@@ -29,6 +29,7 @@ export function drawLanes(base, frames, width, sourceX) {
   const left = `${base}.index`.length * CHARACTER_WIDTH + 8;
   const slot = (width - left) / SEGMENT_RECORDS;
   const isWide = slot > 16 * CHARACTER_WIDTH;
+  const entry = slot < 7 * CHARACTER_WIDTH + 8 ? "" : "entry ";
   const meanBytes = frames.reduce((sum, { bytes }) => sum + bytes, 0) / frames.length;
   const drawn = svg("svg", { width, height: HEIGHT, viewBox: `0 0 ${width} ${HEIGHT}`, "aria-hidden": "true" });
   for (const [file, y] of Object.entries({ index: INDEX_Y, store: STORE_Y })) {
@@ -42,7 +43,7 @@ export function drawLanes(base, frames, width, sourceX) {
     const middle = left + (n + 0.5) * slot;
     drawn.append(svg("g", { class: isIndexed ? "record" : "record lags", "data-offset": `${offset}` },
       arrow("finds", sourceX(offset), 0, middle, INDEX_Y),
-      box("entry", left + n * slot, INDEX_Y, slot, [`entry ${offset - base}`, `${isWide ? "byte" : "at"} ${count(position)}`]),
+      box("entry", left + n * slot, INDEX_Y, slot, [`${entry}${offset - base}`, `${isWide ? "byte" : "at"} ${count(position)}`]),
       arrow("leads", middle, INDEX_Y + BOX_HEIGHT, x + 7, STORE_Y),
       box("stored", x, STORE_Y, frameWidth, [`${isWide ? "offset " : "#"}${offset}`, excerpt]),
       svg("text", { x: x + 2, y: HEIGHT - 6 }, count(position))));

@@ -1,16 +1,12 @@
-// Shows how long appends took: a table by durability, and a chart of the latest appends.
+// Shows how long appends took: a chart of the latest run, and a table with the latest run of each durability.
 
 import { element, find, svg } from "./dom.js";
-import { count, duration, reason } from "./text.js";
+import { Status } from "./status.js";
+import { count, duration } from "./text.js";
 
 /** @typedef {import("../src/index.js").Durability} Durability */
-/** @typedef {{ durability: Durability, ms: number }} Taken */
 
 const DURABILITIES = /** @type {const} */ (["synced", "written", "buffered"]);
-/** The table covers the latest appends: at most this many of each durability. */
-const KEPT = 500;
-/** The chart shows at most this many of the latest appends. */
-const DRAWN = 200;
 const MEASURED = 200;
 const VALUE_BYTES = 100;
 /** Delay before a redraw. Drawing slows appends down, so one redraw covers many appends. */
@@ -25,10 +21,10 @@ export class Latency {
   #section;
   #chart;
   #status;
-  /** @type {Record<Durability, number[]>} */
-  #kept = { synced: [], written: [], buffered: [] };
-  /** @type {Taken[]} */
-  #last = [];
+  /** The milliseconds that each append took. @type {Record<Durability, number[]>} */
+  #runs = { synced: [], written: [], buffered: [] };
+  /** The durability of the run in the chart. @type {Durability} */
+  #charted = "synced";
   #isDue = false;
 
   /**
@@ -38,7 +34,7 @@ export class Latency {
   constructor(section, withLog) {
     this.#section = section;
     this.#chart = find(section, ".chart");
-    this.#status = find(section, ".status");
+    this.#status = new Status(find(section, ".status"));
     const button = /** @type {HTMLButtonElement} */ (find(section, "[name=measure]"));
     button.addEventListener("click", () => this.#measure(button, withLog));
     new ResizeObserver(() => this.#drawSoon()).observe(this.#chart);
@@ -50,11 +46,8 @@ export class Latency {
    * @param {number} ms
    */
   add(durability, ms) {
-    const kept = this.#kept[durability];
-    kept.push(ms);
-    if (kept.length > KEPT) kept.shift();
-    this.#last.push({ durability, ms });
-    if (this.#last.length > DRAWN) this.#last.shift();
+    this.#runs[durability].push(ms);
+    this.#charted = durability;
     this.#drawSoon();
   }
 
@@ -64,12 +57,12 @@ export class Latency {
    */
   async #measure(button, withLog) {
     button.disabled = true;
-    this.#status.classList.remove("failed");
-    this.#status.textContent = "Appending …";
-    try {
+    this.#status.say("Appending …");
+    await this.#status.tell(async () => {
       const value = crypto.getRandomValues(new Uint8Array(VALUE_BYTES));
       const durability = /** @type {Durability} */ (find(this.#section, ":checked").getAttribute("value"));
       const ms = await withLog(async (log) => {
+        this.#runs[durability] = [];
         const began = performance.now();
         for (let n = 0; n < MEASURED; n++) {
           const called = performance.now();
@@ -79,11 +72,8 @@ export class Latency {
         return performance.now() - began;
       });
       const speed = count((MEASURED * 1000) / ms);
-      this.#status.textContent = `${MEASURED} records of ${VALUE_BYTES} bytes in ${duration(ms)}: ${speed} a second.`;
-    } catch (error) {
-      this.#status.classList.add("failed");
-      this.#status.textContent = reason(error);
-    }
+      return `${MEASURED} records of ${VALUE_BYTES} bytes in ${duration(ms)}: ${speed} a second.`;
+    });
     button.disabled = false;
     button.focus();
   }
@@ -99,7 +89,7 @@ export class Latency {
 
   #draw() {
     const figures = DURABILITIES.map((durability) => {
-      const sorted = [...this.#kept[durability]].sort((a, b) => a - b);
+      const sorted = [...this.#runs[durability]].sort((a, b) => a - b);
       return { durability, taken: sorted.length, p50: at(sorted, 0.5), p99: at(sorted, 0.99) };
     }).filter(({ taken }) => taken > 0);
     this.#chart.hidden = find(this.#section, ".figures").hidden = figures.length === 0;
@@ -110,19 +100,19 @@ export class Latency {
           ...[count(taken), duration(p50), duration(p99)]
             .map((figure) => element("td", {}, figure)))),
     );
-    this.#chart.replaceChildren(this.#points(figures.find(({ durability }) => durability === "synced")));
+    this.#chart.replaceChildren(this.#points(figures.find(({ durability }) => durability === this.#charted)));
   }
 
-  /** @param {{ p50: number, p99: number } | undefined} synced */
-  #points(synced) {
+  /** @param {{ p50: number, p99: number } | undefined} percentiles */
+  #points(percentiles) {
     const width = Math.max(this.#chart.clientWidth, 200);
-    const taken = this.#last.map(({ ms }) => ms);
+    const taken = this.#runs[this.#charted];
     const min = decade(Math.min(...taken, DEFAULT_RANGE_MS[0]), Math.floor);
     const max = decade(Math.max(...taken, DEFAULT_RANGE_MS[1]), Math.ceil);
     const inner = { width: width - MARGIN.left - MARGIN.right, height: HEIGHT - MARGIN.top - MARGIN.bottom };
     const y = (/** @type {number} */ ms) =>
       MARGIN.top + inner.height * (1 - Math.log(Math.max(ms, min) / min) / Math.log(max / min));
-    const x = (/** @type {number} */ n) => MARGIN.left + (inner.width * (n + 0.5)) / DRAWN;
+    const x = (/** @type {number} */ n) => MARGIN.left + (inner.width * (n + 0.5)) / MEASURED;
     const lines = [];
     for (let ms = min; ms <= max * 1.001; ms *= 10) {
       lines.push(
@@ -132,7 +122,7 @@ export class Latency {
     }
     let lowest = Infinity;
     for (const name of /** @type {const} */ (["p50", "p99"])) {
-      const ms = synced?.[name];
+      const ms = percentiles?.[name];
       if (ms === undefined) continue;
       // The line of p99 is above that of p50. Leave room for its label at the top, and keep the two labels apart.
       const highest = MARGIN.top + (name === "p50" ? LABEL_HEIGHT : 0);
@@ -142,10 +132,10 @@ export class Latency {
         svg("text", { x: width, y: lowest + 4, "text-anchor": "end" }, name),
       );
     }
-    const told = `The last ${taken.length} appends, in milliseconds on a logarithmic scale; the table has the figures`;
+    const told = `The last ${taken.length} ${this.#charted} appends, in milliseconds on a logarithmic scale; the table has the figures`;
     return svg("svg", { width, height: HEIGHT, viewBox: `0 0 ${width} ${HEIGHT}`, role: "img", "aria-label": told },
       ...lines,
-      ...this.#last.map(({ durability, ms }, n) => point(durability, x(n), y(ms))));
+      ...taken.map((ms, n) => point(this.#charted, x(n), y(ms))));
   }
 }
 

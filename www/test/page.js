@@ -118,7 +118,7 @@ export function complaintsBut(...statuses) {
 }
 
 /**
- * Checks the page for accessibility violations (with axe), horizontal overflow, and fields that make a phone zoom, at two
+ * Checks the page for accessibility violations (with axe), horizontal overflow, and fields that make a phone zoom, at three
  * widths and in both themes.
  *
  * @param {string} name for the screenshots
@@ -127,10 +127,15 @@ export function complaintsBut(...statuses) {
 export async function checkLooks(name, check) {
   const [screenshots, papers] = [process.env["SCREENSHOTS"], new Set()];
   await page.evaluate(AXE);
-  for (const width of [390, 1440]) {
+  for (const width of [320, 390, 1440]) {
     await page.setViewportSize({ width, height: 900 });
-    await check?.(width);
+    if (width > 320) await check?.(width);
     await becomes(() => page.evaluate(() => document.documentElement.scrollWidth), width);
+    if (width === 320) {
+      // The narrowest screen differs only in its layout.
+      if (screenshots) await page.screenshot({ path: join(screenshots, `${name}-${width}.png`), fullPage: true });
+      continue;
+    }
     if (width === 390) {
       const fields = page.locator("textarea, input:not([type=radio], [type=checkbox], [type=range])");
       assert.deepEqual(await fields.evaluateAll((all) => all.filter((it) => parseFloat(getComputedStyle(it).fontSize) < 16).map((it) => it.outerHTML)), []);
