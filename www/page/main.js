@@ -2,6 +2,7 @@
 
 import { currentAddress } from "./address.js";
 import { element, find } from "./dom.js";
+import { ignoreDoubleClicks } from "./double_clicks.js";
 import { HAS_SERVER, front } from "./front.js";
 import { Login } from "./login.js";
 import { session } from "./session.js";
@@ -85,6 +86,7 @@ document.querySelector('a[href="#manual"]')?.addEventListener("click", (event) =
   event.preventDefault();
   find(document, "#manual").focus();
 });
+ignoreDoubleClicks();
 addEventListener("hashchange", route);
 route();
 if (HAS_SERVER) void new Login(main, route).enter();

@@ -78,7 +78,8 @@ test("without a server, the trials leave the demo log alone, and the log can be 
   await button("Pull the plug").and(page.locator(":enabled")).waitFor();
   await button("Append").click();
   await region(BROWSER).getByText('append("hello world") → offset 1').waitFor();
-  await button("Delete this browser’s log").dblclick();
+  await button("Delete this browser’s log").click();
+  await button("Press again to delete every record").click();
   await said(region("Browser storage"), "Deleted.");
   await becomes(segments, [""]);
   assert.deepEqual(complaints, []);
@@ -143,7 +144,7 @@ test("beside a server, the picture follows five appends, and a removal never rea
   await page.locator('.slots [data-offset="1"]').click();
   await region(BROWSER).getByText('read(1) → "hello world"').waitFor();
   await becomes(() => page.locator(".of-store .digits [data-field=offset]").allTextContents(), ["10", "01"]);
-  await button(REMOVE).dblclick();
+  for (let n = 0; n < 2; n++) await button(REMOVE).click();
   await becomes(segments, [""]);
   await said(region(BROWSER), "Record 1 was removed");
   await becomes(async () => /read\(1\)|hello world\s+\d/.exec(await region(BROWSER).innerText())?.[0], undefined);

@@ -376,7 +376,8 @@ test("what another tab or client does outdates no message", async () => {
   await becomes(() => form.innerText(), "");
   await becomes(() => first.locator(".failed").count(), 0);
   await becomes(async () => (await used()) === usedBefore, false);
-  await storage.getByRole("button", { name: "Delete this browser’s log" }).dblclick();
+  await storage.getByRole("button", { name: "Delete this browser’s log" }).click();
+  await storage.getByRole("button", { name: "Press again" }).click();
   await said(storage, "The log was not deleted, because another tab had it open.");
   await becomes(() => offsets(card("browser", first)), ["0", "1", "1"]);
 });
