@@ -1,10 +1,11 @@
 // An open file whose charge against the site's quota stays close to its size.
 //
-// Chromium charges an open file for a capacity, which starts at the file's size. When the file outgrows it, it rises to
-// the next power of two, and at least 1 MiB. It falls only when the file is closed.
+// Chromium charges an open file for a capacity, which starts at the file's size. Any change of the size, even a
+// truncation, raises it to a power of two that holds the new size, and at least 1 MiB. It falls only when the file is closed.
 
 import { openFile } from "./open_file.js";
 
+/** A data file is extended by a sixteenth, or this many zeros if that is more, so that it rarely changes its size. */
 const SLACK_BYTES_MIN = 64 << 10;
 
 /** Has the methods of a `FileSystemSyncAccessHandle`, which the wasm module calls. They fail while `isReleased`. */
@@ -12,8 +13,9 @@ export class ChargedFile {
   #file;
   #handle;
   #isData;
-  /** The size with which the file was opened. */
-  #capacity;
+  /** The size without the slack, which the module would truncate. */
+  #bytes;
+  #slackBytes = 0;
   #isOvercharged = false;
   #isDirty = false;
   /** The error of a flush that the module has not asked for. Its next flush fails with it. @type {unknown} */
@@ -30,11 +32,11 @@ export class ChargedFile {
     this.#file = file;
     this.#handle = handle;
     this.#isData = isData;
-    this.#capacity = handle.getSize();
+    this.#bytes = handle.getSize();
   }
 
   getSize() {
-    return this.#handle.getSize();
+    return this.#bytes;
   }
 
   /** @param {Uint8Array} buffer @param {{ at: number }} options */
@@ -47,15 +49,18 @@ export class ChargedFile {
     this.#isDirty = true;
     const written = this.#handle.write(bytes, options);
     // Chromium returns a larger number if the quota is full.
-    this.#isOvercharged ||= written <= bytes.length && options.at + written > this.#capacity;
+    const addedBytes = written <= bytes.length ? Math.max(options.at + written - this.#bytes, 0) : 0;
+    this.#isOvercharged ||= addedBytes > this.#slackBytes;
+    this.#bytes += addedBytes;
+    this.#slackBytes = Math.max(this.#slackBytes - addedBytes, 0);
     return written;
   }
 
   /** @param {number} bytes */
   truncate(bytes) {
     this.#handle.truncate(bytes);
-    this.#isDirty = true;
-    this.#isOvercharged ||= bytes > this.#capacity || bytes + 2 * slackBytes(bytes) < this.#capacity;
+    [this.#bytes, this.#slackBytes] = [bytes, 0];
+    this.#isDirty = this.#isOvercharged = true;
   }
 
   flush() {
@@ -67,14 +72,23 @@ export class ChargedFile {
   }
 
   close() {
+    this.#setSlack(0);
     this.#handle.close();
   }
 
   /** Closes the file if that gives quota back. */
   release() {
     if (!this.#isOvercharged) return;
-    if (this.#isData) this.#prepareRelease();
-    this.close();
+    if (this.#isData) {
+      try {
+        // The next handle might not hear of a failure to store what this one has written.
+        if (this.#isDirty) this.flush();
+      } catch (error) {
+        this.#flushError = error;
+      }
+      this.#setSlack(Math.max(Math.floor(this.#bytes / 16), SLACK_BYTES_MIN));
+    }
+    this.#handle.close();
     [this.#isOvercharged, this.isReleased] = [false, true];
   }
 
@@ -83,26 +97,15 @@ export class ChargedFile {
     if (!this.isReleased) return;
     this.#handle = await openFile(this.#file);
     this.isReleased = false;
-    this.#capacity = this.getSize();
   }
 
-  #prepareRelease() {
+  /** @param {number} bytes */
+  #setSlack(bytes) {
     try {
-      // The next handle might not hear of a failure to store what this one has written.
-      if (this.#isDirty) this.flush();
-    } catch (error) {
-      this.#flushError = error;
-    }
-    try {
-      const bytes = this.getSize();
-      this.#handle.truncate(bytes + slackBytes(bytes));
+      if (bytes !== this.#slackBytes) this.#handle.truncate(this.#bytes + bytes);
+      this.#slackBytes = bytes;
     } catch {
-      // Without room for the slack, the file only outgrows its capacity sooner.
+      // The quota may be full. Slack only saves time, and the module takes any that remains for free space.
     }
   }
-}
-
-/** Returns how many zeros are added to a data file, so that it is rarely reopened. The module takes them for free space. @param {number} bytes */
-function slackBytes(bytes) {
-  return Math.max(Math.floor(bytes / 16), SLACK_BYTES_MIN);
 }

@@ -76,6 +76,8 @@ test("an open log takes quota in proportion to its records", IN_CHROMIUM, async 
     for (let n = 1; n <= 36; n++) if (!(await log.read(n)).value.every((byte) => byte === n)) throw new Error("record " + n);
     return excess;`);
   assert.ok(Math.max(...excess) < 2.5 * MIB, `${excess}`);
+  const undone = await run(page, `await log.truncateAfter(34); await log.append("x"); return usage();`);
+  assert.ok(undone < 42 * MIB, `${undone}`);
   await run(page, `await log.close(); await Log.delete("a"); await Log.open("empty");
     while ((await usage()) > 300_000) await new Promise((resolve) => setTimeout(resolve, 20));`);
 });
