@@ -3,14 +3,11 @@
 /** How soon after an append a log looks for segments to compress. */
 const AFTER_MS = 100;
 const SLICE_MS = 4;
-/** A loop of awaited appends lets no timer run in Node.js. If one is this late, the next append does its work. */
-const LATE_MS = 30;
 
 export class Compressor {
   #step;
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   #timer;
-  #dueAt = 0;
 
   /** @param {() => boolean} step compresses one block, and returns false if there is nothing to do */
   constructor(step) {
@@ -18,14 +15,9 @@ export class Compressor {
   }
 
   soon(ms = AFTER_MS) {
-    if (this.#timer === undefined) {
-      this.#dueAt = performance.now() + ms;
-      this.#timer = setTimeout(() => this.#run(), ms);
-      // A Node.js process need not wait for it.
-      /** @type {{ unref?: () => void }} */ (this.#timer).unref?.();
-    } else if (performance.now() > this.#dueAt + LATE_MS) {
-      this.#run();
-    }
+    this.#timer ??= setTimeout(() => this.#run(), ms);
+    // A Node.js process need not wait for it.
+    /** @type {{ unref?: () => void }} */ (this.#timer).unref?.();
   }
 
   stop() {

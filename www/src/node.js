@@ -1,15 +1,17 @@
 // The package's entry for Node.js: an append-only log in a directory, in the same files that the native program uses.
 
 import { setMaxListeners } from "node:events";
-import { resolve } from "node:path";
+import { join, resolve } from "node:path";
 
 import { LogBase } from "./base.js";
-import { LOG_OPTIONS, checkArchive, checkDurability, checkLimits, checkOptions } from "./check.js";
-import { ProglogError } from "./error.js";
+import { LOG_OPTIONS, checkArchive, checkDurability, checkLimits, checkOptions, invalid } from "./check.js";
+import { ProglogError, receiveError, sendError } from "./error.js";
 import { ExportedLog } from "./exported.js";
 import { KnownOffsets } from "./known_offsets.js";
-import { DiskFiles, checkDirectory, deleteFiles, typed, waitForJournal } from "./node/files.js";
+import { typed } from "./node/errors.js";
+import { DiskFiles, checkDirectory, deleteFiles, entriesOf, logBytes, waitForJournal } from "./node/files.js";
 import { instantiate } from "./node/module.js";
+import { atExit, yieldIfDue } from "./node/process.js";
 import { GUEST_PATH, Wasi } from "./node/wasi.js";
 import { OpenLog } from "./open_log.js";
 import { Slots } from "./waiting.js";
@@ -22,7 +24,7 @@ export { positionAfter } from "./position.js";
 /** @typedef {import("./base.js").NewRecord} NewRecord */
 /** @typedef {import("./base.js").RecordOptions} RecordOptions */
 /** @typedef {import("./base.js").AppendOptions} AppendOptions */
-/** @typedef {import("./consumer.js").DisposableConsumer} Consumer */
+/** @typedef {import("./consumer.js").Consumer} Consumer */
 /** @typedef {import("./base.js").ConsumerOptions} ConsumerOptions */
 /** @typedef {import("./base.js").Durability} Durability */
 /** @typedef {import("./base.js").Kind} Kind */
@@ -43,6 +45,7 @@ export { positionAfter } from "./position.js";
  *   nothing else writes to it
  * @property {string | URL} [wasmUrl] the path or the file: URL of `proglog/proglog_wasi.wasm`, if it is not in the
  *   package
+ * @property {boolean} [create] with false, `Log.open` fails with "NotFound" instead of creating a log; true by default
  */
 
 /** @typedef {import("./base.js").Calls} Calls */
@@ -51,7 +54,7 @@ export { positionAfter } from "./position.js";
  * An open log. Its calls run one after the other and block this thread while they wait for the disk. If the thread has
  * other work, open the log in a `worker_threads` Worker. Only one process at a time can have the log open. If that
  * process is killed, the next one finds all acknowledged records. A record is durable once fsync of the files and of
- * the directory has returned.
+ * the directory has returned. Buffered records are synced when the process exits normally.
  */
 export class Log extends LogBase {
   /**
@@ -60,10 +63,11 @@ export class Log extends LogBase {
    * @param {string} directory
    * @param {Options} [options]
    * @returns {Promise<Log>}
-   * @throws {ProglogError} "Locked" if any program has the log open for writing
+   * @throws {ProglogError} "Locked" if any program has the log open for writing, "NotFound" if `create` is false and
+   *   there is no log
    */
   static async open(directory, options = {}) {
-    const open = () => openLog(directory, options, (path) => DiskFiles.open(path, options.lock ?? true));
+    const open = () => openLog(directory, options);
     return open().catch(async (error) => {
       // The request can fail because the journal has just gone, so try again then too.
       if (error?.kind === "Locked" && (await waitForJournal(directory).catch(() => true))) return open();
@@ -73,16 +77,39 @@ export class Log extends LogBase {
 
   /**
    * Creates a log from a tar archive of a log's directory, and opens it. {@link Log.export} and `tar` make such
-   * archives.
+   * archives. A failed import leaves nothing. If the process is killed, the directory cannot be opened until you import again.
    *
    * @param {string} directory a directory that is missing or empty
    * @param {Blob | ArrayBuffer | Uint8Array} archive
-   * @param {Options} [options]
+   * @param {Omit<Options, "create">} [options]
    * @returns {Promise<Log>}
    * @throws {ProglogError}
    */
   static async import(directory, archive, options = {}) {
-    return openLog(directory, options, (path) => DiskFiles.openImport(path, options.lock ?? true), checkArchive(archive));
+    return openLog(directory, options, checkArchive(archive));
+  }
+
+  /**
+   * Returns the logs in the subdirectories of `directory`, sorted by name, without opening or locking them. Returns none
+   * if the directory is missing. Leaves out unfinished copies, and subdirectories that this user may not read.
+   *
+   * @param {string} directory
+   * @returns {Promise<{ name: string, bytes: number }[]>} each subdirectory's name, and the size of its log's files
+   */
+  static async list(directory) {
+    checkDirectory(directory);
+    const path = resolve(directory);
+    const logs = [];
+    try {
+      for (const name of entriesOf(path).map((entry) => entry.name).sort()) {
+        const bytes = logBytes(join(path, name));
+        if (bytes !== undefined) logs.push({ name, bytes });
+        await yieldIfDue();
+      }
+    } catch (error) {
+      throw typed(error);
+    }
+    return logs;
   }
 
   /**
@@ -105,13 +132,14 @@ export class Log extends LogBase {
 /**
  * @param {string} directory
  * @param {Options} given
- * @param {(path: string) => DiskFiles} openFiles
  * @param {Blob} [tar]
  */
-async function openLog(directory, given, openFiles, tar) {
+async function openLog(directory, given, tar) {
   checkDirectory(directory);
-  checkOptions(given, "a log", [...LOG_OPTIONS, "lock"]);
-  const { lock: _, wasmUrl, ...options } = given;
+  checkOptions(given, "a log", [...LOG_OPTIONS, "lock", ...(tar ? [] : ["create"])]);
+  const { lock: isLocked = true, create = true, wasmUrl, ...options } = given;
+  if (typeof isLocked !== "boolean") throw invalid("lock must be true or false");
+  if (typeof create !== "boolean") throw invalid("create must be true or false");
   checkLimits(options);
   const { durability = "synced" } = options;
   checkDurability(durability);
@@ -119,16 +147,41 @@ async function openLog(directory, given, openFiles, tar) {
   const wasi = new Wasi(path);
   try {
     const exports = await instantiate(wasi, wasmUrl);
-    const open = () => new ExportedLog(exports, GUEST_PATH, options, wasi);
-    const files = openFiles(path);
+    const files = tar ? DiskFiles.openImport(path, isLocked) : DiskFiles.open(path, isLocked, create);
+    wasi.pins.set(path, files.checkInPlace);
+    /** @type {ExportedLog} */
+    let exported;
+    const open = () => (exported = new ExportedLog(exports, GUEST_PATH, options, wasi));
     const log = await OpenLog.open({ name: path, options, tar }, files, files.sourceFiles, open);
+    try {
+      if (tar) files.completeImport();
+    } catch (error) {
+      await log.close().catch(() => {});
+      throw error;
+    }
+    const calls = new OwnCalls(path, log, wasi);
+    calls.connection.addEventListener("abort", atExit(() => syncAtExit(exported, path)));
     /** The consumers in use. No other process has the log open. @type {Set<string>} */
     const names = new Set();
     const lock = async (/** @type {string} */ name) => (names.has(name) ? undefined : (names.add(name), () => void names.delete(name)));
-    return new Log(new OwnCalls(path, log, wasi), durability, true, lock);
+    return new Log(calls, durability, true, lock);
   } catch (error) {
     wasi.end();
-    throw typed(error);
+    throw wasi.explain(error);
+  }
+}
+
+/**
+ * Makes the buffered records of a log that was not closed durable. No caller is left to catch an error, so it is printed.
+ *
+ * @param {ExportedLog} log
+ * @param {string} path
+ */
+function syncAtExit(log, path) {
+  try {
+    if (log.durableOffset < log.nextOffset) log.sync();
+  } catch (error) {
+    console.warn(`proglog: the newest records of ${path} could not be synced at exit, and may be lost: ${sendError(error).message}`);
   }
 }
 
@@ -194,14 +247,22 @@ class OwnCalls extends KnownOffsets {
    * @param {any[]} args
    */
   async #do(call, args) {
+    const yielding = yieldIfDue();
+    if (yielding) await yielding;
     if (this.#ended) throw this.#ended;
     const isClose = call === "close";
     // Cache the offsets first, because they cannot be read once the log is closed.
     if (isClose) this.#read();
+    this.#wasi.cause = undefined;
     try {
-      return await /** @type {any} */ (this.#log)[call](...args);
+      const result = await /** @type {any} */ (this.#log)[call](...args);
+      // Appends return their errors, because each succeeds or fails by itself.
+      if (call === "append" && this.#wasi.cause) {
+        for (const each of result) each.error &&= sendError(this.#wasi.explain(receiveError(each.error)));
+      }
+      return result;
     } catch (error) {
-      throw typed(error);
+      throw this.#wasi.explain(error);
     } finally {
       if (isClose) this.end();
       else this.#read();

@@ -60,14 +60,14 @@ test("an unfinished copy is refused, and so is a stream whose records may be in 
   fs.rmSync(join(journal, "0"));
   const held = lock(journal);
   await assert.rejects(Log.open(stream), { kind: "Locked", message: /journal/ });
-  fs.closeSync(held);
+  held();
   await (await Log.open(stream)).close();
 
   // A quiet server removes its journal on request.
   const running = lock(journal);
   const opening = Log.open(stream);
   while (!fs.existsSync(join(journal, "wanted"))) await Promise.race([opening, new Promise((resolve) => setTimeout(resolve, 5))]);
-  fs.closeSync(running);
+  running();
   fs.rmSync(journal, { recursive: true });
   await (await opening).close();
 });
@@ -772,7 +772,7 @@ test("no request begins after a close, or with a record that was removed while `
         return {};
       };
       const error = await log.syncTo("http://127.0.0.1/", { headers, signal: done.signal }).catch((error) => error.kind);
-      assert.deepEqual([sent.includes("secret"), error], [false, change === changes.at(-1) ? "Closed" : undefined], `${change}`);
+      assert.deepEqual([sent.includes("secret"), error], [false, [undefined, "Gap", undefined, undefined, "Closed"][n]], `${change}`);
       await log.close();
       mock.restoreAll();
     }

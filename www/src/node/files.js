@@ -1,4 +1,4 @@
-// Handles a log's directory in Node.js: creates, locks and deletes it, and exports and imports whole files. The module
+// Handles a log's directory in Node.js: creates, locks, measures and deletes it, and exports and imports whole files. The module
 // itself reads and writes the files through wasi.js.
 
 import {
@@ -10,10 +10,10 @@ import {
   lstatSync,
   mkdirSync,
   openSync,
+  readFileSync,
   readSync,
   readdirSync,
   realpathSync,
-  renameSync,
   rmSync,
   rmdirSync,
   statfsSync,
@@ -22,10 +22,11 @@ import {
 import { basename, dirname, join } from "node:path";
 
 import { checkName, invalid } from "../check.js";
-import { COMPRESSED_FORMAT_BYTES, FORMAT_FILE, ProglogError, isOutOfMemory, newerFormat, toProglogError } from "../error.js";
+import { COMPRESSED_FORMAT_BYTES, FORMAT_FILE, ProglogError, newerFormat } from "../error.js";
+import { typed } from "./errors.js";
 import { LOCK_FILE, lock } from "./lock.js";
 import { createFile, giveNewDirectory } from "./owner.js";
-import { IS_WINDOWS, checkUnheld, isFileName, removeAll, syncDirectory, unlink, whileHeld } from "./system.js";
+import { IS_WINDOWS, checkUnheld, codeOf, isFileName, pin, syncDirectory, unlink, whileHeld } from "./system.js";
 import { exists, list } from "./wasi.js";
 
 /** Files in the directory that an export leaves out; see core/FORMAT.md. */
@@ -34,8 +35,12 @@ const NOT_COPIED = /^(\d+\.proglog\.deleted|sources-\d|proglog\.(lock|outbox))$/
 const SOURCES_BYTES_MAX = 1 << 20;
 /** The names of a log's files, and of files that an interrupted operation can leave; see core/FORMAT.md. */
 const OWN = /^((0|[1-9]\d*)\.((store|index)(\.cut|\.rewritten|\.next)?|prepared|proglog\.deleted)|sources-\d|proglog\.(lock|outbox|(format|consumers)(\.cut)?))$/;
-/** A marker file that exists while a directory is still being copied. */
+/** A directory holds a log if it has one of these files. */
+const OF_A_LOG = /^((0|[1-9]\d*)\.store(\.next)?|proglog\.format)$/;
+/** A marker file that exists while a directory is still being copied. An import lists its files there, each ended by NUL. */
 const UNFINISHED = "proglog.unfinished";
+/** What an otherwise empty directory may hold. */
+const IN_EMPTY = [LOCK_FILE, "lost+found"];
 
 /** How long a writer waits for a server to remove its journal, and how often it looks. */
 const [JOURNAL_WAIT_MS, JOURNAL_POLL_MS] = [3000, 20];
@@ -43,53 +48,51 @@ const [JOURNAL_WAIT_MS, JOURNAL_POLL_MS] = [3000, 20];
 /** The directory of an open log. */
 export class DiskFiles {
   #directory;
-  #lock;
-  /** The destination directory, set only during an import. @type {string | undefined} */
-  #target;
+  #unlock;
+  /** Set until an import is complete: whether it has created the directory. @type {{ isNew: boolean } | undefined} */
+  #import;
+  /** Throws if the directory was moved or replaced. */
+  checkInPlace;
 
   /**
-   * Opens a directory, and creates it if it is missing.
+   * Opens a directory.
    *
    * @param {string} directory
    * @param {boolean} isLocked whether to lock it
+   * @param {boolean} [creates] whether to create it if it is missing. Otherwise it must hold a log
    */
-  static open(directory, isLocked) {
-    makeDirectory(directory);
+  static open(directory, isLocked, creates = true) {
+    if (creates) makeDirectory(directory);
+    else checkExists(directory);
     checkFormat(directory);
-    const files = new DiskFiles(directory, isLocked ? lock(directory) : undefined);
-    try {
+    return new DiskFiles(directory, isLocked, () => {
       checkComplete(directory);
-    } catch (error) {
-      void files.close();
-      throw error;
-    }
-    return files;
+      if (!creates) checkExists(directory);
+    });
   }
 
   /**
-   * Opens a temporary directory that replaces `directory` when the import is complete.
+   * Opens an empty directory, or one with an interrupted import, and marks it as unfinished. Unless
+   * {@link DiskFiles.completeImport} is called, closing it removes what was written.
    *
    * @param {string} directory
    * @param {boolean} isLocked whether to lock it
    */
   static openImport(directory, isLocked) {
-    const isThere = existsSync(directory);
-    if (isThere && readdirSync(directory).length > 0) {
-      throw invalid(`the directory ${directory} is not empty; import into another, or delete it`);
-    }
-    makeDirectory(dirname(directory));
-    const target = isThere ? realpathSync(directory) : directory;
-    const beside = `${target}.importing-${crypto.randomUUID()}`;
-    // A private directory must stay private.
-    const replaced = isThere ? lstatSync(target) : undefined;
-    mkdirSync(beside, { mode: replaced ? (replaced.mode & 0o077) | 0o700 : 0o777 });
-    giveNewDirectory(beside, replaced);
+    const isNew = !existsSync(directory);
+    makeDirectory(directory);
+    checkEmpty(directory);
+    let files;
     try {
-      const files = new DiskFiles(beside, isLocked ? lock(beside) : undefined);
-      files.#target = target;
+      files = new DiskFiles(directory, isLocked, () => checkEmpty(directory));
+      files.#import = { isNew };
+      removeFiles(directory);
+      files.#in(UNFINISHED, "w", fsyncSync);
+      syncDirectory(directory);
       return files;
     } catch (error) {
-      removeAll(beside);
+      if (files) void files.close();
+      else if (isNew && !(error instanceof ProglogError && error.kind === "Locked")) removeIfEmpty(directory);
       throw error;
     }
   }
@@ -98,11 +101,20 @@ export class DiskFiles {
    * Use {@link DiskFiles.open}.
    *
    * @param {string} directory
-   * @param {number | undefined} lock
+   * @param {boolean} isLocked
+   * @param {() => void} check runs once the directory is locked, and throws if it must not be used
    */
-  constructor(directory, lock) {
+  constructor(directory, isLocked, check) {
     this.#directory = directory;
-    this.#lock = lock;
+    this.checkInPlace = pin(directory);
+    this.#unlock = isLocked ? lock(directory) : () => {};
+    try {
+      this.checkInPlace();
+      check();
+    } catch (error) {
+      this.#unlock();
+      throw error;
+    }
   }
 
   /** Operations on whole files, like those of the browser's `Directory`; see ../module.d.ts. */
@@ -114,9 +126,11 @@ export class DiskFiles {
         this.#in(name, "r", (fd) => read(fd, position, bytes)),
       importFile: (/** @type {string} */ name, /** @type {Uint8Array} */ bytes, /** @type {number} */ position) => {
         if (!isFileName(name)) throw invalid(`the archive has a file with the invalid name "${name}"; make an archive of a log's directory`);
-        return this.#in(name, "a", (fd) => write(fd, bytes, position));
+        if (name === LOCK_FILE) return;
+        if (position === 0) this.#in(UNFINISHED, "a", (fd) => (writeSync(fd, `${name}\0`), fsyncSync(fd)));
+        this.#in(name, "a", (fd) => write(fd, bytes, position));
       },
-      finishImport: () => this.#finishImport(),
+      finishImport: () => this.#names().forEach((name) => this.#in(name, "r+", fsyncSync)),
       // Nothing to erase: unlike in a browser, removed files leave no bytes in a shared data file.
       erase: () => {},
       eraseLeftovers: () => {},
@@ -145,36 +159,54 @@ export class DiskFiles {
     return `the disk has ${bavail * bsize} bytes free`;
   }
 
-  async close() {
-    this.#unlock();
-    if (this.#target !== undefined) removeAll(this.#directory);
+  /** Keeps the imported files. Call it once the log in them has opened. */
+  completeImport() {
+    this.checkInPlace();
+    syncDirectory(this.#directory);
+    unlink(join(this.#directory, UNFINISHED));
+    syncDirectory(this.#directory);
+    this.#import = undefined;
   }
 
-  #unlock() {
-    if (this.#lock !== undefined) closeSync(this.#lock);
-    this.#lock = undefined;
+  async close() {
+    try {
+      if (this.#import) this.delete(this.#import.isNew);
+    } catch {
+      // Report the import's own error. The directory stays marked as unfinished, and another import empties it.
+    }
+    this.#import = undefined;
+    this.#unlock();
+  }
+
+  /**
+   * Deletes the log's files, and releases the lock.
+   *
+   * @param {boolean} withDirectory whether to delete the directory too, if nothing else is in it
+   */
+  delete(withDirectory) {
+    const [directory, lockFile] = [this.#directory, join(this.#directory, LOCK_FILE)];
+    try {
+      this.checkInPlace();
+      removeFiles(directory);
+      // Other files may belong to the unfinished copy, such as a server's streams.
+      if (readdirSync(directory).every((name) => name === UNFINISHED || IN_EMPTY.includes(name))) rmSync(join(directory, UNFINISHED), { force: true });
+      // An open lock file keeps its directory from being removed, on Windows and on NFS.
+      if (exists(lockFile)) {
+        if (IS_WINDOWS) this.#unlock();
+        whileHeld(() => rmSync(lockFile));
+        this.#unlock();
+      }
+      if (withDirectory) removeIfEmpty(directory);
+    } finally {
+      this.#unlock();
+    }
   }
 
   #names() {
+    this.checkInPlace();
     return list(this.#directory)
-      .filter((entry) => entry.isFile() && !NOT_COPIED.test(entry.name))
+      .filter((entry) => entry.isFile() && !NOT_COPIED.test(entry.name) && !(this.#import && entry.name === UNFINISHED))
       .map(({ name }) => name);
-  }
-
-  #finishImport() {
-    if (this.#target === undefined) return;
-    for (const name of this.#names()) this.#in(name, "r+", fsyncSync);
-    syncDirectory(this.#directory);
-    const target = this.#target;
-    const isLocked = this.#lock !== undefined;
-    // Windows renames no directory with an open file, and replaces no empty one.
-    if (IS_WINDOWS) this.#unlock();
-    if (IS_WINDOWS && existsSync(target)) rmdirSync(target);
-    whileHeld(() => renameSync(this.#directory, target), ["EBUSY", "EPERM"]);
-    this.#directory = target;
-    this.#target = undefined;
-    if (isLocked) this.#lock ??= lock(target);
-    syncDirectory(dirname(this.#directory));
   }
 
   /**
@@ -185,6 +217,7 @@ export class DiskFiles {
    */
   #in(name, how, call) {
     try {
+      this.checkInPlace();
       const fd = openFile(join(this.#directory, name), how);
       try {
         return call(fd);
@@ -201,6 +234,55 @@ export class DiskFiles {
 export function checkDirectory(directory) {
   checkName(directory, "directory path");
   if (/** @type {string} */ (directory).includes("\0")) throw invalid("the directory path contains a NUL character; give another path");
+}
+
+/** Returns a directory's entries, or none if there is no directory at this path. @param {string} directory */
+export function entriesOf(directory) {
+  try {
+    return list(directory);
+  } catch (error) {
+    if (["ENOENT", "ENOTDIR"].includes(codeOf(error))) return [];
+    throw error;
+  }
+}
+
+/** @param {import("node:fs").Dirent[]} entries */
+function hasLog(entries) {
+  return entries.some((entry) => OF_A_LOG.test(entry.name) && !entry.isDirectory());
+}
+
+/** @param {string} directory */
+function checkExists(directory) {
+  if (hasLog(entriesOf(directory))) return;
+  throw new ProglogError("NotFound", `there is no log in ${directory}; check the path, or leave out \`create: false\` to create one`);
+}
+
+/** Returns the size of a log's files, or undefined if the directory has no complete log that this user may read. @param {string} directory */
+export function logBytes(directory) {
+  try {
+    const entries = entriesOf(directory);
+    if (!hasLog(entries) || entries.some(({ name }) => name === UNFINISHED)) return undefined;
+    const own = entries.filter((entry) => OWN.test(entry.name) && entry.isFile());
+    // A writer may remove files in the meantime.
+    return own.reduce((sum, { name }) => sum + (lstatSync(join(directory, name), { throwIfNoEntry: false })?.size ?? 0), 0);
+  } catch (error) {
+    if (["EACCES", "EPERM", "ELOOP"].includes(codeOf(error))) return undefined;
+    throw error;
+  }
+}
+
+/** Returns the names of the files that an interrupted import has written, or undefined without its marker. @param {string} directory */
+function importedInto(directory) {
+  const marker = join(directory, UNFINISHED);
+  return lstatSync(marker, { throwIfNoEntry: false })?.isFile() ? readFileSync(marker, "utf8").split("\0").slice(0, -1) : undefined;
+}
+
+/** Throws unless a directory is empty, or has only what an interrupted import has left. @param {string} directory */
+function checkEmpty(directory) {
+  const imported = importedInto(directory);
+  const isLeft = (/** @type {string} */ name) => imported && (name === UNFINISHED || imported.includes(name) || (imported.length > 0 && OWN.test(name)));
+  if (readdirSync(directory).every((name) => IN_EMPTY.includes(name) || isLeft(name))) return;
+  throw invalid(`the directory ${directory} is not empty; import into another, or delete it`);
 }
 
 /** Throws if the log has a newer format. Call it before locking, which may create a file. @param {string} directory */
@@ -253,9 +335,10 @@ export async function waitForJournal(directory) {
 /** Returns whether a running server may be holding the journal's lock. @param {string} journal */
 function isHeld(journal) {
   try {
-    closeSync(lock(journal));
+    lock(journal)();
     return false;
-  } catch {
+  } catch (error) {
+    if (codeOf(error) === "EMFILE") throw error;
     return true;
   }
 }
@@ -273,35 +356,32 @@ export function deleteFiles(directory) {
     throw invalid(`${directory} is a symbolic link; delete the log by the path of its directory, then remove the link`);
   }
   checkFormat(directory);
-  const held = lock(directory);
-  try {
-    removeFiles(directory);
-    removeIfEmpty(directory);
-  } finally {
-    closeSync(held);
-  }
-  if (IS_WINDOWS) {
-    whileHeld(() => rmSync(join(directory, LOCK_FILE)));
-    removeIfEmpty(directory);
-  }
+  new DiskFiles(directory, true, () => {}).delete(true);
 }
 
 /** @param {string} directory */
 function removeIfEmpty(directory) {
   if (readdirSync(directory).length > 0) return;
-  rmdirSync(directory);
+  try {
+    rmdirSync(directory);
+  } catch (error) {
+    // A mount point stays.
+    if (!IS_WINDOWS && codeOf(error) === "EBUSY") return;
+    throw error;
+  }
   syncDirectory(dirname(directory));
 }
 
 /** Returns whether {@link lock} makes this file, and keeps it open. @param {string} name */
 function isOwnLock(name) {
-  return IS_WINDOWS && name === LOCK_FILE;
+  return name === LOCK_FILE;
 }
 
-/** @param {string} directory */
+/** Removes a log's files, and all that an interrupted import has written. @param {string} directory */
 function removeFiles(directory) {
+  const imported = new Set(importedInto(directory));
   // Keep all directories, whatever their names, because a log has none.
-  const own = list(directory).filter((entry) => OWN.test(entry.name) && !entry.isDirectory() && !isOwnLock(entry.name));
+  const own = list(directory).filter((entry) => (OWN.test(entry.name) || imported.has(entry.name)) && !entry.isDirectory() && !isOwnLock(entry.name));
   // Older programs must refuse the log as long as any compressed segment is left.
   own.sort((a, b) => Number(a.name === FORMAT_FILE) - Number(b.name === FORMAT_FILE));
   const paths = own.map(({ name }) => join(directory, name));
@@ -371,16 +451,4 @@ function read(fd, position, bytes) {
  */
 function write(fd, bytes, position) {
   for (let sum = 0; sum < bytes.length; ) sum += writeSync(fd, bytes, sum, bytes.length - sum, position + sum);
-}
-
-/**
- * Converts an error of Node.js to a ProglogError.
- *
- * @param {unknown} error
- */
-export function typed(error) {
-  if (isOutOfMemory(error)) return toProglogError(error);
-  if (error instanceof ProglogError || !(error instanceof Error && "code" in error)) return error;
-  const isFull = error.code === "ENOSPC" || error.code === "EDQUOT";
-  return new ProglogError(isFull ? "StorageFull" : "Io", error.message);
 }

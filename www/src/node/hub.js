@@ -9,8 +9,11 @@ import { invalid } from "../check.js";
 import { ExportedLog } from "../exported.js";
 import { Hub } from "../replica/hub.js";
 import { nameOf } from "../replica/options.js";
-import { DiskFiles, checkDirectory, typed } from "./files.js";
+import { typed } from "./errors.js";
+import { DiskFiles, checkDirectory } from "./files.js";
+import { LOCK_FILE } from "./lock.js";
 import { instantiate } from "./module.js";
+import { yieldIfDue } from "./process.js";
 import { removeAll, syncDirectory } from "./system.js";
 import { GUEST_PATH, Wasi } from "./wasi.js";
 
@@ -37,38 +40,46 @@ function defaultDirectory() {
 }
 
 /**
- * Returns a hub's `storage`, and `end`, which closes all its files. The hub's logs share one wasm instance.
+ * Returns a hub's `storage`, `end`, which closes all its files, and the `wasi` of the wasm instance that its logs share.
  *
  * @param {string} path
  * @param {string | URL} [wasmUrl]
+ * @param {() => void} [checkInPlace] throws if the directory was moved or replaced
  */
-export async function openStorage(path, wasmUrl) {
+export async function openStorage(path, wasmUrl, checkInPlace = () => {}) {
   const wasi = new Wasi(path, true);
   const exports = await instantiate(wasi, wasmUrl);
   /** @type {import("../replica/hub.js").Storage} */
   const storage = {
     async open(name) {
+      checkInPlace();
       const runner = {
         directory: join(path, name),
         get lastWords() {
           return wasi.lastWords;
         },
       };
-      return { files: DiskFiles.open(runner.directory, false), open: (options) => new ExportedLog(exports, `${GUEST_PATH}/${name}`, options, runner) };
+      const files = DiskFiles.open(runner.directory, false);
+      wasi.pins.set(runner.directory, files.checkInPlace);
+      return { files, open: (options) => new ExportedLog(exports, `${GUEST_PATH}/${name}`, options, runner) };
     },
     space: () => statfs(path).then(({ blocks, bavail, bsize }) => ({ all: blocks * bsize, free: bavail * bsize })),
-    names: async () => readdirSync(path),
+    async names() {
+      checkInPlace();
+      return readdirSync(path).filter((name) => name !== LOCK_FILE);
+    },
     async stamp(name) {
       if (!existsSync(join(path, name))) return undefined;
       const stores = readdirSync(join(path, name)).filter((file) => /\.store(\.next)?$/.test(file));
       return stores.map((file) => statSync(join(path, name, file))).map(({ size, mtimeMs }) => `${size} ${mtimeMs}`).join();
     },
     async remove(name) {
+      checkInPlace();
       removeAll(join(path, name));
       syncDirectory(path);
     },
   };
-  return { storage, end: () => wasi.end() };
+  return { storage, wasi, end: () => wasi.end() };
 }
 
 /**
@@ -78,7 +89,7 @@ export async function openStorage(path, wasmUrl) {
  */
 async function connect(path, wasmUrl, lacksUser) {
   await closings.get(path);
-  const { storage, end } = await openStorage(path, wasmUrl);
+  const { storage, wasi, end } = await openStorage(path, wasmUrl, () => lock.checkInPlace());
   const lock = DiskFiles.open(path, true);
   const hub = new Hub(storage, undefined, lacksUser);
   const post = (/** @type {any} */ { news }) => connection.listener?.hear(news);
@@ -89,9 +100,12 @@ async function connect(path, wasmUrl, lacksUser) {
     async call(call, args) {
       // Record the pending close, so that a replica opened right afterwards waits for the lock's release.
       if (call === "close") return closings.set(path, done.then(() => hub.close()).finally(() => lock.close())).get(path);
-      const performed = done.then(() => hub.perform(call, args, post));
+      const performed = done.then(yieldIfDue).then(() => {
+        wasi.cause = undefined;
+        return hub.perform(call, args, post);
+      });
       done = performed.catch(() => {});
-      return performed.then((result) => (typeof result === "function" ? result() : result)).catch((error) => Promise.reject(typed(error)));
+      return performed.then((result) => (typeof result === "function" ? result() : result)).catch((error) => Promise.reject(wasi.explain(error)));
     },
     end,
   };

@@ -1,10 +1,15 @@
 // Loads the wasm module for Node.js.
 
-import { readFileSync } from "node:fs";
+import { existsSync, readFileSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 
 import { invalid } from "../check.js";
 import { ProglogError, instanceOutOfMemory } from "../error.js";
+import { CAUSES } from "./errors.js";
+import { codeOf } from "./system.js";
+
+/** Where Linux shows what `ulimit` has set. */
+const LIMITS = "/proc/self/limits";
 
 /**
  * Starts an instance of the module, and returns its exports.
@@ -13,10 +18,18 @@ import { ProglogError, instanceOutOfMemory } from "../error.js";
  * @param {string | URL | undefined} url the module's location; undefined for the module in this package
  */
 export async function instantiate(wasi, url) {
-  const instance = await WebAssembly.instantiate(await compiled(url), wasi.imports).catch((error) => Promise.reject(instanceOutOfMemory(error) ?? error));
+  const instance = await WebAssembly.instantiate(await compiled(url), wasi.imports).catch((error) => Promise.reject(outOfMemory(error) ?? error));
   const exports = /** @type {import("../exports.js").Exports} */ (/** @type {unknown} */ (instance.exports));
   wasi.start(exports.memory);
   return exports;
+}
+
+/** Returns the error to report if the module could not start for lack of memory. @param {unknown} error */
+function outOfMemory(error) {
+  const lack = instanceOutOfMemory(error);
+  if (!lack || !existsSync(LIMITS) || !/^Max address space +\d/m.test(readFileSync(LIMITS, "utf8"))) return lack;
+  const cause = "`ulimit -v` limits this process's address space, of which Node.js reserves up to 10 GB for each open log";
+  return new ProglogError("OutOfMemory", `${cause}; start Node.js with --disable-wasm-trap-handler, or raise the limit`);
 }
 
 /** @type {Promise<WebAssembly.Module> | undefined} */
@@ -28,7 +41,7 @@ async function compiled(url) {
     if (typeof url !== "string" && !(url instanceof URL)) throw invalid("wasmUrl must be a string or a URL");
     const bytes = readFileSync(`${url}`.startsWith("file:") ? fileURLToPath(`${url}`) : url);
     return WebAssembly.compile(bytes).catch((error) => {
-      throw instanceOutOfMemory(error) ?? new ProglogError("Io", `${url} is not the module proglog/proglog_wasi.wasm (${error.message}); give the path of that file`);
+      throw outOfMemory(error) ?? new ProglogError("Io", `${url} is not the module proglog/proglog_wasi.wasm (${error.message}); give the path of that file`);
     });
   }
   own ??= WebAssembly.compile(ownModule());
@@ -40,6 +53,7 @@ function ownModule() {
     // Bundlers detect assets by this `new URL` pattern. Use its `href`, because test environments replace `URL`.
     return readFileSync(fileURLToPath(new URL("../../dist/proglog_wasi.wasm", import.meta.url).href));
   } catch (error) {
+    if (codeOf(error) in CAUSES) throw error;
     const message = `could not read the package's wasm module (${/** @type {Error} */ (error).message})`;
     const advice = "if you bundle your program, leave proglog out of the bundle, or give the option wasmUrl; in a clone of the repository, run `npm run build` in www/";
     throw new ProglogError("Io", `${message}; ${advice}`);

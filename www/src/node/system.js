@@ -1,6 +1,7 @@
 // File operations that differ between operating systems. core/src/storage/fs/system/windows.rs has the rules of Windows.
 
-import { closeSync, constants, fdatasyncSync, fsyncSync, lstatSync, openSync, renameSync, rmSync, unlinkSync } from "node:fs";
+import { closeSync, constants, fdatasyncSync, fsyncSync, lstatSync, openSync, renameSync, rmSync, statSync, unlinkSync } from "node:fs";
+import { constants as system } from "node:os";
 import { dirname, join } from "node:path";
 
 export const IS_WINDOWS = process.platform === "win32";
@@ -10,8 +11,27 @@ const UNSUPPORTED = ["EBADF", "EINVAL", "EISDIR", "ENOSYS", "ENOTSUP", "ENOTTY",
 const RETRIES = 100;
 const RETRY_AFTER_MS = 10;
 
-/** @param {unknown} error */
-export const codeOf = (error) => /** @type {NodeJS.ErrnoException} */ (error).code ?? "";
+/** Returns the name of an error of the operating system, such as "ENOENT". @param {unknown} error */
+export function codeOf(error) {
+  const { code = "", errno } = /** @type {NodeJS.ErrnoException} */ (error);
+  // libuv has no names for these.
+  if (errno === -system.errno.EDQUOT) return "EDQUOT";
+  return errno === -system.errno.ESTALE ? "ESTALE" : code;
+}
+
+/**
+ * Returns a function that throws if the path no longer leads to the directory that is there now. Call it before each use
+ * of the path, which may by then lead to another log.
+ *
+ * @param {string} directory
+ */
+export function pin(directory) {
+  const { dev, ino } = statSync(directory, { bigint: true });
+  return () => {
+    const found = statSync(directory, { bigint: true, throwIfNoEntry: false });
+    if (found?.dev !== dev || found.ino !== ino) throw Object.assign(new Error(`cannot use ${directory}`), { code: "ESTALE" });
+  };
+}
 
 /** Returns whether a name means an entry of a directory, and nothing else. @param {string} name */
 export const isFileName = (name) => !/^\.{0,2}$|[/\\\0]/.test(name) && !(IS_WINDOWS && name.includes(":"));

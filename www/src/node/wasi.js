@@ -18,6 +18,8 @@ import {
 } from "node:fs";
 import { dirname, join } from "node:path";
 
+import { ProglogError } from "../error.js";
+import { CAUSES, typed } from "./errors.js";
 import { createFile } from "./owner.js";
 import { IS_WINDOWS, checkUnheld, codeOf, isFileName, syncData, syncDirectory, unlink, whileHeld } from "./system.js";
 
@@ -63,6 +65,7 @@ const ERRNO = {
   ENOTEMPTY: 55,
   EPERM: 63,
   EROFS: 69,
+  ESTALE: 72,
 };
 
 const TYPE_UNKNOWN = 0;
@@ -98,6 +101,10 @@ export class Wasi {
   #lastWords = "";
   /** @type {WebAssembly.Memory | undefined} */
   #memory;
+  /** For each log's directory, a function that throws if it was moved or replaced. @type {Map<string, () => void>} */
+  pins = new Map();
+  /** Why a system call has failed, if WASI's error number does not say enough. Clear it before calling the guest. @type {string | undefined} */
+  cause;
 
   /**
    * @param {string} directory
@@ -121,6 +128,12 @@ export class Wasi {
   /** @param {WebAssembly.Memory} memory the guest's memory */
   start(memory) {
     this.#memory = memory;
+  }
+
+  /** Returns the error to report for a failed call: a ProglogError that names its cause. @param {unknown} error */
+  explain(error) {
+    if (!(error instanceof ProglogError) || !this.cause || !["Io", "StorageFull"].includes(error.kind)) return typed(error);
+    return new ProglogError(error.kind, `${this.cause}. ${error.message}`);
   }
 
   /** Closes the files that were left open. */
@@ -161,7 +174,7 @@ export class Wasi {
         throw new WebAssembly.RuntimeError(`it exited with status ${status}`);
       },
     };
-    const guarded = Object.entries(functions).map(([name, call]) => [name, guard(call)]);
+    const guarded = Object.entries(functions).map(([name, call]) => [name, guard(call, (code) => (this.cause = CAUSES[code] ?? this.cause))]);
     return { wasi_snapshot_preview1: Object.fromEntries(guarded) };
   }
 
@@ -189,6 +202,7 @@ export class Wasi {
     const isDirectory = name === this.#directory || (this.#hasLogs && dirname(name) === this.#directory);
     if (isDirectory) return this.#add(name, opened);
     if (how & O_DIRECTORY) return ERRNO["ENOTDIR"] ?? IO;
+    this.pins.get(dirname(name))?.();
     const flags =
       (rights & RIGHT_TO_WRITE ? constants.O_RDWR : constants.O_RDONLY) |
       (how & O_EXCLUSIVE ? constants.O_EXCL : 0) |
@@ -234,6 +248,7 @@ export class Wasi {
    */
   #rename(fd, path, bytes, toFd, to, toBytes) {
     const name = this.#path(fd, path, bytes);
+    this.pins.get(dirname(name))?.();
     whileHeld(() => renameSync(name, this.#path(toFd, to, toBytes)));
     syncDirectory(dirname(name));
     return SUCCESS;
@@ -246,6 +261,7 @@ export class Wasi {
    */
   #unlink(fd, path, bytes) {
     const name = this.#path(fd, path, bytes);
+    this.pins.get(dirname(name))?.();
     unlink(name);
     syncDirectory(dirname(name));
     return SUCCESS;
@@ -397,6 +413,7 @@ export class Wasi {
     const directory = this.#files.get(fd);
     if (typeof directory !== "string") return BADF;
     if (cookie === 0) {
+      this.pins.get(directory)?.();
       this.#listed = list(directory).map((entry) => ({ name: entry.name, type: typeOf(entry) }));
     }
     const buffer = this.#bytes(at, bytes);
@@ -487,8 +504,9 @@ class Errno extends Error {
  * Wraps a function so that it returns WASI's error number instead of throwing.
  *
  * @param {(...args: any[]) => number} call
+ * @param {(code: string) => void} failed is told of each error of the operating system
  */
-function guard(call) {
+function guard(call, failed) {
   return (/** @type {any[]} */ ...args) => {
     try {
       return call(...args);
@@ -496,6 +514,7 @@ function guard(call) {
       if (error instanceof WebAssembly.RuntimeError) throw error;
       if (error instanceof Errno) return error.errno;
       if (error instanceof RangeError || error instanceof TypeError) return INVAL;
+      failed(codeOf(error));
       return ERRNO[codeOf(error)] ?? IO;
     }
   };
