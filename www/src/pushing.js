@@ -8,12 +8,14 @@
 import { Passing, checkStatus, isLoss, lastIn, refusesRecords, senseless } from "./answer.js";
 import { ProglogError } from "./error.js";
 import { Sending, retryMs } from "./sending.js";
+import { indexOf, max, min, shippedBy } from "./shipment.js";
 
 /** @typedef {import("./answer.js").Answer} Answer */
 /** @typedef {import("./answer.js").Last} Last */
 /** @typedef {import("./base.js").Offsets} Offsets */
 /** @typedef {import("./sending.js").Request} Request */
 /** @typedef {import("./shipment.js").Shipment} Shipment */
+/** @typedef {import("./sources.js").Passed} Passed */
 /** @typedef {import("./sources.js").Receipt} Receipt */
 /** @typedef {import("./sources.js").Source} Source */
 
@@ -25,10 +27,11 @@ import { Sending, retryMs } from "./sending.js";
  * - `idle` waits up to `ms` for the log's offsets to differ from `offsets`. Returns whether it timed out.
  * - `pause` waits `waitMs`, then up to `ms` more. The second wait ends early if the network comes back.
  * - `report` reports the progress.
+ * - `owe` announces an error that the log is about to forget. It must be thrown even if shipping stops before its report.
  *
  * @typedef {{ do: "call", call: string, args: any[] } | { do: "offsets" } | { do: "prepare" } | { do: "request", request: Request }
  *   | { do: "idle", offsets: Offsets, ms: number } | { do: "pause", ms: number, waitMs: number }
- *   | { do: "report", shippedOffset: bigint, error?: ProglogError }} Step
+ *   | { do: "report", shippedOffset: bigint, error?: ProglogError } | { do: "owe", error: ProglogError }} Step
  */
 
 /**
@@ -133,8 +136,6 @@ export class Pushing {
    */
   *#checkReceipts(sources) {
     const receipts = [...this.#receipts];
-    /** @type {Offsets} */
-    const { lowestOffset, nextOffset } = yield { do: "offsets" };
     /** @type {string[]} */
     const missing = [];
     // Check the newest receipt first, because a server loses its newest records first.
@@ -144,6 +145,8 @@ export class Pushing {
       // Confirm the loss: a search of the log at `/` also misses records that were removed on purpose.
       const answer = yield* this.#confirm(receipt);
       if (!isLoss(answer) && (lastIn(answer)?.sequence ?? -1n) >= receipt.sequence) break;
+      /** @type {Offsets} */
+      const { lowestOffset, nextOffset } = yield { do: "offsets" };
       const [n, from] = [indexOf(sources, receipt), last ? last.sequence + 1n : receipt.first];
       const isHere = n >= 0 && from >= lowestOffset && receipt.sequence < (sources[n + 1]?.from ?? nextOffset);
       if (isLoss(answer) && !isHere) missing.unshift(`${from} to ${receipt.sequence}`);
@@ -152,14 +155,26 @@ export class Pushing {
       if (last) break;
     }
     if (receipts.at(-1) === this.#receipts.at(-1)) return;
-    yield* this.#keep(receipts);
     this.#shipped = shippedBy(receipts, sources);
-    if (missing.length === 0) return;
-    const error = new ProglogError(
-      "Gap",
+    if (missing.length === 0) return yield* this.#keep(receipts);
+    const message =
       `the server has lost the records that it got from the offsets ${missing.join(", ")}, and this log no longer has all of ` +
-        "them; restore a newer backup of the server, or call syncTo again to send the records that are left",
-    );
+      "them; restore a newer backup of the server, or call syncTo again to send the records that are left";
+    yield* this.#failOnce(message, receipts);
+  }
+
+  /**
+   * Throws "Gap", after storing what lets the next call continue.
+   *
+   * @param {string} message
+   * @param {Receipt[]} receipts
+   * @param {Passed} [passed]
+   * @returns {Steps<never>}
+   */
+  *#failOnce(message, receipts, passed) {
+    const error = new ProglogError("Gap", message);
+    yield { do: "owe", error };
+    yield* this.#keep(receipts, passed);
     yield { do: "report", shippedOffset: this.#shipped, error };
     throw error;
   }
@@ -171,6 +186,7 @@ export class Pushing {
    * @param {bigint} from
    * @returns {Steps<bigint | undefined>} the offset up to which the source was sent, if it is complete; undefined if
    *   another round has to begin
+   * @throws {ProglogError} "Gap" if records were removed before they were sent. Each removal is thrown only once
    */
   *#send(id, from) {
     this.#sending.widen();
@@ -178,14 +194,22 @@ export class Pushing {
     for (;;) {
       // Take the offsets before reading, so that an append during the read counts as a change.
       const offsets = yield { do: "offsets" };
-      const read = call("shipment", id, this.#shipped, this.#sending.bytesMax);
+      const read = call("shipment", id, this.#shipped, this.#sending.bytesMax, this.#target);
       /** @type {Shipment | undefined} */
       const shipment = yield read;
       if (!shipment) return undefined;
-      const { frames, batches, first = this.#shipped, last, next, isLast } = shipment;
+      const { frames, batches, first = this.#shipped, last, next, isLast, removedFrom } = shipment;
+      if (removedFrom !== undefined) {
+        const message =
+          `retention or truncateBefore has removed the records at the offsets ${removedFrom} to ${next - 1n} before they were ` +
+          "sent; call syncTo again to send the records that are left";
+        this.#shipped = min(this.#shipped, removedFrom);
+        yield* this.#failOnce(message, this.#receipts, { id, next });
+      }
       if (isLast) return next;
       if (last === undefined && next > this.#shipped) {
-        // Skip a range of removed records.
+        // Skip redacted or compacted records, and those whose removal was reported.
+        yield* this.#keep(this.#receipts, { id, next });
         this.#shipped = next;
         continue;
       }
@@ -205,7 +229,7 @@ export class Pushing {
       if (!acknowledged) throw senseless("does not say which record it has");
       if (acknowledged.sequence < last) throw new Passing(`the server has records up to ${acknowledged.sequence}, not ${last}`);
       [this.#failures, this.#checks, this.#isRenewed, this.#shipped] = [0, 0, false, next];
-      yield* this.#note(id, first, acknowledged);
+      yield* this.#note(id, first, acknowledged, { id, next });
       if (this.#retain) yield call("removeSegmentsBelow", last, id);
     }
   }
@@ -256,18 +280,19 @@ export class Pushing {
    * @param {Uint8Array} id
    * @param {bigint} first the first offset that was sent; ignored if the source already has a receipt
    * @param {Last} last
+   * @param {Passed} [passed]
    */
-  *#note(id, first, last) {
+  *#note(id, first, last, passed) {
     const [receipts, n] = [[...this.#receipts], indexOf(this.#receipts, { id })];
     // Update in place: a late request for an old source must not make its receipt the newest.
     receipts[n < 0 ? receipts.length : n] = { id, first: receipts[n]?.first ?? first, ...last };
-    yield* this.#keep(receipts);
+    yield* this.#keep(receipts, passed);
   }
 
-  /** @param {Receipt[]} receipts */
-  *#keep(receipts) {
+  /** @param {Receipt[]} receipts @param {Passed} [passed] */
+  *#keep(receipts, passed) {
     this.#receipts = receipts;
-    yield* optional("keepReceipts", this.#target, receipts);
+    yield* optional("keepReceipts", this.#target, receipts, passed);
   }
 }
 
@@ -321,36 +346,4 @@ function* optional(name, ...args) {
     if (error instanceof ProglogError && (error.kind === "Io" || error.kind === "StorageFull")) return undefined;
     throw error;
   }
-}
-
-/**
- * Returns the offset below which all records are on the server, according to the receipts.
- *
- * @param {Receipt[]} receipts
- * @param {Source[]} sources
- */
-function shippedBy(receipts, sources) {
-  const ends = sources.map((source, n) => {
-    const end = (receipts[indexOf(receipts, source)]?.sequence ?? -1n) + 1n;
-    return min(end, sources[n + 1]?.from ?? end);
-  });
-  return ends.reduce(max, 0n);
-}
-
-/**
- * @param {{ id: Uint8Array }[]} all
- * @param {{ id: Uint8Array }} one
- */
-function indexOf(all, one) {
-  return all.findIndex(({ id }) => `${id}` === `${one.id}`);
-}
-
-/** @param {bigint} a @param {bigint} b */
-function min(a, b) {
-  return a < b ? a : b;
-}
-
-/** @param {bigint} a @param {bigint} b */
-function max(a, b) {
-  return a > b ? a : b;
 }

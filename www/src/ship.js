@@ -61,6 +61,7 @@ export async function ship(tab, url, { signal, headers = {}, batchBytes = REQUES
     try {
       await within({ signals: [signal, connection] }, (ended) => shipping.takeTurn(ended));
     } catch (error) {
+      if (shipping.owed) throw shipping.owed;
       if (!signal?.aborted && !connection.aborted) throw error;
     }
     // If the page was frozen, wait until it has reconnected. Throws if the log is closed.
@@ -79,6 +80,8 @@ class Shipping {
   #headers;
   /** @type {Progress | undefined} */
   #progress;
+  /** An error that no later call will report, until `onProgress` has got it. @type {ProglogError | undefined} */
+  owed;
 
   /**
    * @param {Calls} tab
@@ -153,8 +156,11 @@ class Shipping {
       case "pause":
         if (step.waitMs > 0) await isLate(within({ signals: [ended], ms: step.waitMs }, () => new Promise(() => {})));
         return isLate(within({ signals: [ended], ms: varied(step.ms) }, online));
+      case "owe":
+        return void (this.owed = step.error);
       case "report": {
         const { shippedOffset, error } = step;
+        if (error === this.owed) this.owed = undefined;
         const progress = { shippedOffset, nextOffset: tab.offsets.nextOffset, ...(error && { error }) };
         share(progress);
         return this.#report(progress);

@@ -2,8 +2,12 @@
 // *source* id. A truncation lets the log reuse offsets, so it starts a new source. The sources, and the receipts for
 // acknowledged records, are written alternately to two files in the log's directory. An export omits these files,
 // because a copy of the log needs its own sources.
+//
+// The files also hold a *cursor* for each target: the offset below which nothing is left to send or to report. If the
+// log's lowest offset passes a cursor, records were removed before they were sent.
 
 import { digest, toHex } from "./digest.js";
+import { indexOf, max, min, shippedBy } from "./shipment.js";
 
 /**
  * The records from offset `from` up to the next source are shipped under `id`.
@@ -19,13 +23,19 @@ import { digest, toHex } from "./digest.js";
  */
 
 /**
+ * Says that no record of the source `id` below `next` is left to send.
+ *
+ * @typedef {{ id: Uint8Array, next: bigint }} Passed
+ */
+
+/**
  * @typedef {object} State
  * @property {number} generation
  * @property {Source[]} sources
  * @property {bigint | undefined} cutBelow set only during a truncation: the log's previous next offset
  */
 
-/** @typedef {State & { receipts: (Receipt & { target: string })[] }} Stored */
+/** @typedef {State & { receipts: (Receipt & { target: string })[], cursors: [string, bigint][] }} Stored */
 
 /**
  * Reads and writes the two files.
@@ -43,6 +53,8 @@ const SOURCES_MAX = 1000;
 /** Maximum receipts per target, and in total. Once a receipt is evicted, a loss of its records goes unreported. */
 const TARGET_RECEIPTS_MAX = 16;
 const RECEIPTS_MAX = 256;
+/** Largest number of cursors. The one that has not changed for the longest time is evicted. */
+const CURSORS_MAX = 256;
 
 /** A log's sources, in the order of their offsets. */
 export class Sources {
@@ -51,6 +63,8 @@ export class Sources {
   #state;
   /** The receipts, oldest first. `target` is the URL of the server's log. @type {(Receipt & { target: string })[]} */
   #receipts;
+  /** The cursors by target. @type {Map<string, bigint>} */
+  #cursors;
 
   /** Reads the sources of a log. @param {SourceFiles} files */
   static async open(files) {
@@ -79,6 +93,7 @@ export class Sources {
    */
   constructor(files, state) {
     this.#receipts = state?.receipts ?? [];
+    this.#cursors = new Map(state?.cursors);
     this.#files = files;
     this.#state = state;
   }
@@ -95,25 +110,49 @@ export class Sources {
   }
 
   /**
-   * Returns the receipts from a server's log, oldest first.
+   * Returns the receipts from a server's log, oldest first. Gives a new target its cursor.
    *
    * @param {string} target
-   * @returns {Receipt[]}
+   * @param {bigint} lowestOffset
+   * @returns {Promise<Receipt[]>}
    */
-  receipts(target) {
-    return this.#receipts.filter((receipt) => receipt.target === target);
+  async receipts(target, lowestOffset) {
+    const receipts = this.#receiptsOf(target);
+    if (this.#cursors.has(target)) return receipts;
+    const sources = await this.list();
+    // Version 0.7.0 stored receipts, but no cursors.
+    this.#setCursor(target, receipts.length > 0 ? max(shippedBy(receipts, sources), sources[0]?.from ?? 0n) : lowestOffset);
+    // A log must be shipped even if its storage is full. The next write includes the cursor.
+    await this.#write(sources, this.#state?.cutBelow).catch(() => {});
+    return receipts;
   }
 
   /**
-   * Replaces the receipts for `target`. The change takes effect in memory even if the write fails.
+   * Replaces the receipts for `target`, and moves its cursor. The change takes effect in memory even if the write fails.
    *
    * @param {string} target
    * @param {Receipt[]} receipts
+   * @param {Passed | undefined} passed
+   * @param {bigint} lowestOffset
    */
-  async keepReceipts(target, receipts) {
+  async keepReceipts(target, receipts, passed, lowestOffset) {
+    const sources = await this.list();
+    const shipped = shippedBy(receipts, sources);
+    let cursor = max(this.#cursors.get(target) ?? lowestOffset, shipped);
+    // The server has lost records. Those that are still here have to be sent again.
+    if (shipped < shippedBy(this.#receiptsOf(target), sources)) cursor = min(cursor, max(shipped, lowestOffset));
+    const n = passed ? indexOf(sources, passed) : -1;
+    // A truncation may have ended the source in the meantime.
+    if (passed && n >= 0) cursor = max(cursor, min(passed.next, sources[n + 1]?.from ?? passed.next));
+    this.#setCursor(target, cursor);
     const own = receipts.slice(-TARGET_RECEIPTS_MAX).map((receipt) => ({ ...receipt, target }));
     this.#receipts = [...this.#receipts.filter((receipt) => receipt.target !== target), ...own].slice(-RECEIPTS_MAX);
-    await this.#write(await this.list(), this.#state?.cutBelow);
+    await this.#write(sources, this.#state?.cutBelow);
+  }
+
+  /** Returns the offset below which nothing is left to send to `target`, or to report. @param {string} target */
+  cursor(target) {
+    return this.#cursors.get(target);
   }
 
   /**
@@ -147,7 +186,19 @@ export class Sources {
     const before = (await this.list()).filter(({ from }) => from < nextOffset);
     // Remove the first sources if the log has no records of them left, or if there are too many.
     while (before[1] && (before[1].from <= lowestOffset || before.length >= SOURCES_MAX)) before.shift();
+    for (const [target, cursor] of this.#cursors) this.#cursors.set(target, min(cursor, nextOffset));
     await this.#write([...before, { from: nextOffset, id: newId() }], undefined);
+  }
+
+  /** @param {string} target */
+  #receiptsOf(target) {
+    return this.#receipts.filter((receipt) => receipt.target === target);
+  }
+
+  /** @param {string} target @param {bigint} cursor */
+  #setCursor(target, cursor) {
+    const others = [...this.#cursors].filter(([other]) => other !== target);
+    this.#cursors = new Map(others.slice(1 - CURSORS_MAX)).set(target, cursor);
   }
 
   /**
@@ -160,6 +211,7 @@ export class Sources {
       generation: state.generation,
       sources: sources.map(({ from, id }) => ({ from: `${from}`, id: toHex(id) })),
       receipts: this.#receipts.map(({ target, id, first, sequence, offset }) => [target, toHex(id), `${first}`, `${sequence}`, `${offset}`]),
+      cursors: [...this.#cursors].map(([target, cursor]) => [target, `${cursor}`]),
       ...(cutBelow !== undefined && { cutBelow: `${cutBelow}` }),
     });
     const bytes = new TextEncoder().encode((await digest(text)) + text);
@@ -181,13 +233,14 @@ async function read(files, name) {
   if (!text) return undefined;
   const json = text.slice(DIGEST_DIGITS);
   if ((await digest(json)) !== text.slice(0, DIGEST_DIGITS)) return undefined;
-  const { generation, sources, receipts = [], cutBelow } = JSON.parse(json);
+  const { generation, sources, receipts = [], cursors = [], cutBelow } = JSON.parse(json);
   return {
     generation,
     sources: sources.map((/** @type {any} */ { from, id }) => ({ from: BigInt(from), id: fromHex(id) })),
     receipts: receipts.map((/** @type {any} */ [target, id, first, sequence, offset]) => {
       return { target, id: fromHex(id), first: BigInt(first), sequence: BigInt(sequence), offset: BigInt(offset) };
     }),
+    cursors: cursors.map((/** @type {any} */ [target, cursor]) => [target, BigInt(cursor)]),
     cutBelow: cutBelow === undefined ? undefined : BigInt(cutBelow),
   };
 }
