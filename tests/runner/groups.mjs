@@ -20,9 +20,9 @@
 export const GROUPS = {
   firefox: {
     tools: ["firefox", "proxies", "openssl"],
-    firefox: ["package", "replica_tabs", "offline", "ship", "tabs", "order", "private", "consumers"],
+    firefox: ["package", "replica_tabs", "offline", "ship", "tabs", "order", "private", "consumers", "editing"],
   },
-  chromium: { tools: ["chromium"], files: ["page", "page_streams", "tabs", "moments", "phone", "failures", "ship", "bench"] },
+  chromium: { tools: ["chromium"], files: ["page", "page_streams", "page_clicks", "page_messages", "tabs", "moments", "phone", "failures", "ship", "bench"] },
   webkit: { tools: ["webkit"], files: ["webkit"] },
   apps: {
     tools: ["chromium", "proxies", "openssl", "python", "nats", "postgres"],

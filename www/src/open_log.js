@@ -1,8 +1,9 @@
 // Performs calls on an open log and its files. Browsers and Node.js share this code; each has its own files and module.
 
+import { FrameReader } from "../frame.js";
 import { Appended } from "./appended.js";
 import { Compressor } from "./compressor.js";
-import { ProglogError, sendError } from "./error.js";
+import { NOT_WRITTEN, ProglogError, sendError } from "./error.js";
 import { checkProgress, commitProgress, findDamaged } from "./progress.js";
 import { reported } from "./report.js";
 import { Revisions } from "./revisions.js";
@@ -32,6 +33,8 @@ import * as tar from "./tar.js";
  * @property {Pick<import("./module.js").Directory, "names" | "fileBytes" | "readFile" | "importFile" | "finishImport" | "erase" | "eraseLeftovers">} directory
  * @property {((bytes: number) => void) | undefined} [checkMemory] must precede `readFile` and `importFile`, which trap in a browser if
  *   memory is short
+ * @property {boolean} [isReleased] whether a browser's files are closed for a moment, between two calls
+ * @property {() => void} [releaseQuota]
  * @property {() => Promise<string>} room
  * @property {() => Promise<void>} close
  */
@@ -108,8 +111,16 @@ export class OpenLog {
     this.#log = log;
     this.#sources = sources;
     this.#synced = durability === "synced";
-    this.#compressor = options.compress ? new Compressor(() => this.#log.compress()) : undefined;
+    this.#compressor = options.compress ? new Compressor(() => this.#compress()) : undefined;
     this.#compressor?.soon();
+  }
+
+  /** Compresses one block, and returns false if there is nothing to do for now. */
+  #compress() {
+    if (this.#files.isReleased) this.#compressor?.soon();
+    else if (this.#log.compress()) return true;
+    else this.#files.releaseQuota?.();
+    return false;
   }
 
   get offsets() {
@@ -237,9 +248,9 @@ export class OpenLog {
     return this.#log.offsetSince(timestampMs);
   }
 
-  /** @param {bigint} offset */
-  truncateAfter(offset) {
-    return this.#cut(() => this.#log.truncateAfter(offset));
+  /** @param {bigint} offset @param {bigint} [expected] */
+  truncateAfter(offset, expected) {
+    return this.#cut(() => this.#log.truncateAfter(offset, expected));
   }
 
   reset() {
@@ -330,22 +341,41 @@ export class OpenLog {
 
   /** Returns the log's segments and consumers as a tar archive. */
   async export() {
-    await this.sync();
-    const last = this.segments().at(-1);
+    // A log that cannot be written any more must still give up its records.
+    await this.sync().catch((error) => NOT_WRITTEN.includes(error.kind) || Promise.reject(error));
     const { directory } = this.#files;
     const active = lastStore(directory.names());
     /** @type {BlobPart[]} */
     const parts = [];
     for (const name of directory.names().filter((it) => EXPORTED.test(it))) {
-      // Leave out the active store's preallocated zeros, as closing the log does.
-      const bytes = Math.min(directory.fileBytes(name), last && name === active ? last.storeBytes : Infinity);
-      parts.push(tar.header(name, bytes));
-      for (let at = 0; at < bytes; at += EXPORTED_BYTES) {
-        parts.push(newBlob([this.readFile(name, at, Math.min(EXPORTED_BYTES, bytes - at))]));
-      }
-      parts.push(tar.padding(bytes));
+      const contents = name === active ? this.#activeStore(name) : this.#contents(name, Infinity);
+      parts.push(tar.header(name, contents.size), contents, tar.padding(contents.size));
     }
     return newBlob([...parts, tar.end()], { type: "application/x-tar" });
+  }
+
+  /** Returns a store without its preallocated zeros, and with the records that could not be written to it. @param {string} name */
+  #activeStore(name) {
+    const { base = 0n, storeBytes = Infinity } = this.segments().at(-1) ?? {};
+    const { durableOffset, nextOffset } = this.#log;
+    let from = durableOffset > base ? durableOffset : BigInt(base);
+    if (from >= nextOffset) return this.#contents(name, storeBytes);
+    const [, position] = this.locate(from);
+    /** @type {BlobPart[]} */
+    const parts = [this.#contents(name, Number(position))];
+    for (let frames; (frames = this.readBatch(from, EXPORTED_BYTES)).length > 0; ) {
+      parts.push(newBlob([frames]));
+      from = (new FrameReader(frames).last()?.offset ?? nextOffset - 1n) + 1n;
+    }
+    return newBlob(parts);
+  }
+
+  /** @param {string} name @param {number} bytesMax */
+  #contents(name, bytesMax) {
+    const bytes = Math.min(this.#files.directory.fileBytes(name), bytesMax);
+    const parts = [];
+    for (let at = 0; at < bytes; at += EXPORTED_BYTES) parts.push(newBlob([this.readFile(name, at, Math.min(EXPORTED_BYTES, bytes - at))]));
+    return newBlob(parts);
   }
 
   /** Opens the log again. This is necessary after a failed write. */
@@ -381,9 +411,10 @@ export class OpenLog {
    * @param {Uint8Array} id
    * @param {bigint} from
    * @param {number} bytesMax
+   * @param {string} target
    * @returns {Promise<import("./shipment.js").Shipment | undefined>} undefined if the log no longer has this source
    */
-  async shipment(id, from, bytesMax) {
+  async shipment(id, from, bytesMax, target) {
     const sources = await this.#sources.list();
     const n = sources.findIndex((source) => `${source.id}` === `${id}`);
     if (n < 0) return undefined;
@@ -391,17 +422,20 @@ export class OpenLog {
     const { lowestOffset, nextOffset } = this.#log;
     const after = sources[n + 1];
     const end = after?.from ?? nextOffset;
-    // Skip records that were removed in the meantime.
     const first = from > lowestOffset ? from : lowestOffset;
     const nothing = { frames: new Uint8Array(), batches: 0, next: first, last: undefined, isLast: after !== undefined };
+    // Stop at the source's end, because the server may have records of the next source without a receipt.
+    const [cursor, removedTo] = [this.#sources.cursor(target), end < lowestOffset ? end : lowestOffset];
+    if (cursor !== undefined && cursor < removedTo) return { ...nothing, next: removedTo, removedFrom: cursor };
     if (first >= end) return nothing;
     let frames = this.readBatch(first, bytesMax);
-    for (;;) {
-      const { reached, ...shipment } = wholeBatches(frames, first, end, bytesMax);
+    for (let isAll = false; ; ) {
+      const { reached, ...shipment } = wholeBatches(frames, first, end, bytesMax, isAll);
       if (shipment.next > first) return { ...shipment, isLast: false, revision: this.#revisions.current };
-      // No whole batch yet, so read more. If a truncation cut the batch short, only the next batch shows where it ends.
-      if (reached >= end || frames.length >= SHIPPED_BYTES_MAX) return nothing;
-      const more = this.readBatch(reached, Math.max(bytesMax, frames.length));
+      // No whole batch yet, so read more. If its last records were removed, only the next batch or the source's end shows that.
+      if (frames.length >= SHIPPED_BYTES_MAX) return nothing;
+      const more = reached < end ? this.readBatch(reached, Math.max(bytesMax, frames.length)) : new Uint8Array();
+      isAll = more.length === 0;
       frames = new Uint8Array(await newBlob([frames, more]).arrayBuffer());
     }
   }
@@ -415,15 +449,16 @@ export class OpenLog {
 
   /** @param {string} target */
   receipts(target) {
-    return this.#sources.receipts(target);
+    return this.#sources.receipts(target, this.#log.lowestOffset);
   }
 
   /**
    * @param {string} target
    * @param {import("./sources.js").Receipt[]} receipts
+   * @param {import("./sources.js").Passed} [passed]
    */
-  keepReceipts(target, receipts) {
-    return this.#sources.keepReceipts(target, receipts);
+  keepReceipts(target, receipts, passed) {
+    return this.#sources.keepReceipts(target, receipts, passed, this.#log.lowestOffset);
   }
 
   /**

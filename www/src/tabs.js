@@ -24,7 +24,7 @@ import { STARTED_MS_MAX, Workers, workerFailed } from "./workers.js";
  * `mayUseMemory` makes opening fail at once if the browser stores no files. After `wasOpen`, missing files count as deleted.
  *
  * @typedef {{ name: string, options: object, wasmUrl: string | undefined, tar: Blob | undefined, isInMemory?: boolean | undefined,
- *   mayUseMemory?: boolean | undefined, isHub?: true, wasOpen?: boolean, site?: string }} Opening
+ *   create?: boolean, mayUseMemory?: boolean | undefined, isHub?: true, wasOpen?: boolean, site?: string }} Opening
  */
 
 /**
@@ -64,7 +64,7 @@ const HANDED_BYTES_MIN = 32 << 10;
 const HANDED_BYTES_MAX = 4 << 20;
 /** Calls that must not be repeated, because other tabs may have appended in between. */
 const ONCE = ["truncateAfter", "redact", "reset"];
-/** The calls that a leader of 0.7.0 lacks, and would take for a failed write. It would also ignore `removeConsumed`. */
+/** The calls that a leader of 0.7.0 lacks, and would take for a failed write. It would also ignore newer options. */
 const AFTER_0_7 = /^(diskBytes|commit|findDamaged|checkPosition)$|consumer/i;
 
 /** A tab's connection to a log. Sends the calls to the leader, wherever that is. */
@@ -592,7 +592,7 @@ export class Tab extends KnownOffsets {
     if (waiting.sentTo === undefined) waiting.nextOffset = this.offsets.nextOffset;
     waiting.sentTo = this.#leader;
     try {
-      if (this.#isLeaderOld && (AFTER_0_7.test(call) || args[0]?.removeConsumed)) throw unknownCall(call);
+      if (this.#isLeaderOld && (AFTER_0_7.test(call) || args[0]?.removeConsumed || (call === "truncateAfter" && args.length > 1))) throw unknownCall(call);
       if (this.#isOwn) this.#sendToWorker(id, call, args);
       else this.#channel?.postMessage({ to: this.#leader, id, call, args });
     } catch (error) {
