@@ -290,13 +290,17 @@ impl<H: Handle> Opfs<H> {
 
     /// Durably overwrites the bytes of removed and shortened files with zeros. Otherwise they stay in the data file
     /// until their blocks are used again. Reads all unused blocks, unless none was freed since the last call. Leaves
-    /// out removed files that are still open.
+    /// out removed files that are still open. First shortens the data file, so that other logs can use the space.
     ///
     /// # Errors
     ///
     /// The browser returns an error.
     pub fn erase(&self) -> io::Result<()> {
-        self.state().erase()
+        let mut state = self.state();
+        state.sync()?;
+        // Ignore errors: a later call frees the space.
+        let _ = state.give_back(false);
+        state.erase()
     }
 
     /// Calls [`Opfs::erase`] if there is little unused space, or if a sample of it has old bytes. So the cost does not
@@ -319,7 +323,10 @@ impl<H: Handle> Opfs<H> {
         // Ignore errors: at worst some files keep trailing zeros, which the log trims when it is next opened.
         state.save_lengths();
         let saved = state.write_manifest().and_then(|()| state.sync());
-        let _ = saved.and_then(|()| state.give_back(true));
+        // If the quota is full, the log might not get the space back that it needs to continue.
+        if saved.is_ok() && !state.has_failed_write {
+            let _ = state.give_back(true);
+        }
         state.data.close();
         state.copies.iter().for_each(H::close);
     }

@@ -409,8 +409,8 @@ export class LogBase extends Closable {
   }
 
   /**
-   * Removes all records above this offset. For an undo, give `expectedNextOffset`, so that it cannot remove what another
-   * tab has appended since.
+   * Removes all records above this offset. For an undo, give `expectedNextOffset`, so that it fails if another tab has
+   * appended since. Only offsets are compared, so it does not notice a truncation that as many appends have followed.
    *
    * @param {bigint | number} offset
    * @param {{ expectedNextOffset?: bigint | number }} [options]

@@ -19,8 +19,6 @@ const ONLY_FILE_0 = /^proglog\x02.{8}\0{12}/s;
 
 /** The result of `prefetchRoot`. Used only once, because a handle does not outlast the browser's storage process. @type {Promise<FileSystemDirectoryHandle | undefined> | undefined} */
 let prefetched;
-/** The directories that took a search to find, by the name of their log. @type {Map<string, string>} */
-const searched = new Map();
 
 /** Starts to look for the directory of all logs, because the first call takes a browser a while. @param {boolean} create */
 export function prefetchRoot(create) {
@@ -38,8 +36,6 @@ export function prefetchRoot(create) {
  */
 export async function logDirectory(name, create = true) {
   const root = await rootDirectory(create);
-  const known = searched.get(name);
-  if (known) return root.getDirectoryHandle(known, { create });
   const usual = `log-${encodeURIComponent(name)}`;
   // The suffix has a bit for each character, which is set for a capital. With 200 characters, it has 39 digits.
   const suffixed = `${usual}+${BigInt(`0b${usual.replace(/[^A-Z]/g, "0").replace(/[A-Z]/g, "1")}`).toString(36)}`;
@@ -52,15 +48,12 @@ export async function logDirectory(name, create = true) {
   return navigator.locks.request(scope(name.toLowerCase(), "directory", ""), async () => {
     const similar = [];
     for await (const entry of root.keys()) if (entry.toLowerCase() === usual.toLowerCase()) similar.push(entry);
-    const directory = await root.getDirectoryHandle(similar.length === 0 || similar.includes(usual) ? usual : suffixed, { create });
-    searched.set(name, directory.name);
-    return directory;
+    return root.getDirectoryHandle(similar.length === 0 || similar.includes(usual) ? usual : suffixed, { create });
   });
 }
 
-/** Removes a log's directory. The caller holds the log's lock. @param {string} name @param {FileSystemDirectoryHandle} directory */
-export async function removeDirectory(name, directory) {
-  searched.delete(name);
+/** Removes a log's directory. The caller holds the log's lock. @param {FileSystemDirectoryHandle} directory */
+export async function removeDirectory(directory) {
   await (await rootDirectory(false)).removeEntry(directory.name, { recursive: true });
 }
 

@@ -158,7 +158,7 @@ export async function openLogFiles(DirectoryClass, name, create, open) {
   } catch (error) {
     isNew ??= await logBytes(handle).then((bytes) => bytes === undefined, () => false);
     // If this fails, the directory at worst has an empty log.
-    if (isNew) await removeDirectory(name, handle).catch(() => {});
+    if (isNew) await removeDirectory(handle).catch(() => {});
     throw error;
   }
 }
@@ -177,7 +177,7 @@ export async function deleteFiles(name) {
       // whose files are closed for a moment.
       const copies = await openCopies(handle, name);
       copies.forEach((copy) => copy.close());
-      await removeDirectory(name, handle).catch(ignoreMissing);
+      await removeDirectory(handle).catch(ignoreMissing);
     }
   } catch (error) {
     throw typed(error);

@@ -11,7 +11,7 @@ import { KnownOffsets } from "./known_offsets.js";
 import { typed } from "./node/errors.js";
 import { DiskFiles, checkDirectory, deleteFiles, entriesOf, logBytes, waitForJournal } from "./node/files.js";
 import { instantiate } from "./node/module.js";
-import { atExit, yieldIfDue } from "./node/process.js";
+import { atExit, repeatExitTasks, yieldIfDue } from "./node/process.js";
 import { GUEST_PATH, Wasi } from "./node/wasi.js";
 import { OpenLog } from "./open_log.js";
 import { Slots } from "./waiting.js";
@@ -77,7 +77,7 @@ export class Log extends LogBase {
 
   /**
    * Creates a log from a tar archive of a log's directory, and opens it. {@link Log.export} and `tar` make such
-   * archives. A failed import leaves nothing. If the process is killed, the directory cannot be opened until you import again.
+   * archives. A failed import leaves no files. If the process is killed, the directory cannot be opened until you import again.
    *
    * @param {string} directory a directory that is missing or empty
    * @param {Blob | ArrayBuffer | Uint8Array} archive
@@ -266,6 +266,7 @@ class OwnCalls extends KnownOffsets {
     } finally {
       if (isClose) this.end();
       else this.#read();
+      repeatExitTasks();
     }
   }
 

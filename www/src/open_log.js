@@ -62,6 +62,7 @@ export class OpenLog {
   #synced;
   #sequences;
   #compressor;
+  #hasCompressed = false;
   #revisions;
 
   /**
@@ -117,9 +118,15 @@ export class OpenLog {
 
   /** Compresses one block, and returns false if there is nothing to do for now. */
   #compress() {
-    if (this.#files.isReleased) this.#compressor?.soon();
-    else if (this.#log.compress()) return true;
-    else this.#files.releaseQuota?.();
+    if (this.#files.isReleased) {
+      this.#compressor?.soon();
+      return false;
+    }
+    if (this.#log.compress()) return (this.#hasCompressed = true);
+    // Free the space of the segments that were replaced.
+    if (this.#hasCompressed) tryErase(() => this.#files.directory.erase());
+    this.#hasCompressed = false;
+    this.#files.releaseQuota?.();
     return false;
   }
 
@@ -424,9 +431,13 @@ export class OpenLog {
     const end = after?.from ?? nextOffset;
     const first = from > lowestOffset ? from : lowestOffset;
     const nothing = { frames: new Uint8Array(), batches: 0, next: first, last: undefined, isLast: after !== undefined };
-    // Stop at the source's end, because the server may have records of the next source without a receipt.
-    const [cursor, removedTo] = [this.#sources.cursor(target), end < lowestOffset ? end : lowestOffset];
-    if (cursor !== undefined && cursor < removedTo) return { ...nothing, next: removedTo, removedFrom: cursor };
+    const cursor = this.#sources.cursor(target);
+    // A cursor at the source's end shows no loss: the server may have records of the next source without a receipt.
+    if (cursor !== undefined && cursor < end && cursor < lowestOffset) {
+      // Sources are sent in order, so the removed records of later ones were not sent either.
+      const holder = sources.findLast((source) => source.from <= lowestOffset);
+      return { ...nothing, removed: { from: cursor, id: holder?.id ?? id, next: lowestOffset } };
+    }
     if (first >= end) return nothing;
     let frames = this.readBatch(first, bytesMax);
     for (let isAll = false; ; ) {
@@ -540,8 +551,8 @@ export class OpenLog {
     if (kind !== "StorageFull") return error;
     return new ProglogError(
       "StorageFull",
-      `${message}; ${await this.#files.room()}. All acknowledged records of "${this.#name}" can be read; free some space ` +
-        "and open the log again before appending",
+      `${message}; ${await this.#files.room()}. All acknowledged records of "${this.#name}" can be read; remove records ` +
+        "or free some space, and open the log again before appending",
     );
   }
 }

@@ -4,6 +4,7 @@
 // own truncations exactly. After a change of leader, the checksum of the last yielded record decides. If that differs or
 // cannot be checked, the consumer goes back to its last commit, which skips nothing.
 
+import { min } from "./bigint.js";
 import { checksumOf } from "./position.js";
 
 /** @typedef {import("./exported.js").ExportedLog} ExportedLog */
@@ -95,9 +96,4 @@ function attempt(read) {
     if (["OffsetOutOfRange", "Gap", "Corrupt"].includes(/** @type {import("./error.js").ProglogError} */ (error).kind)) return undefined;
     throw error;
   }
-}
-
-/** @param {bigint} a @param {bigint} b */
-function min(a, b) {
-  return a < b ? a : b;
 }

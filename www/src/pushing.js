@@ -6,9 +6,10 @@
 // acknowledged record. Requests carry the newest receipt, and the server rejects them if it has lost that record.
 
 import { Passing, checkStatus, isLoss, lastIn, refusesRecords, senseless } from "./answer.js";
+import { max, min } from "./bigint.js";
 import { ProglogError } from "./error.js";
 import { Sending, retryMs } from "./sending.js";
-import { indexOf, max, min, shippedBy } from "./shipment.js";
+import { indexOf, shippedBy } from "./shipment.js";
 
 /** @typedef {import("./answer.js").Answer} Answer */
 /** @typedef {import("./answer.js").Last} Last */
@@ -198,13 +199,13 @@ export class Pushing {
       /** @type {Shipment | undefined} */
       const shipment = yield read;
       if (!shipment) return undefined;
-      const { frames, batches, first = this.#shipped, last, next, isLast, removedFrom } = shipment;
-      if (removedFrom !== undefined) {
+      const { frames, batches, first = this.#shipped, last, next, isLast, removed } = shipment;
+      if (removed) {
         const message =
-          `retention or truncateBefore has removed the records at the offsets ${removedFrom} to ${next - 1n} before they were ` +
+          `retention or truncateBefore has removed the records at the offsets ${removed.from} to ${removed.next - 1n} before they were ` +
           "sent; call syncTo again to send the records that are left";
-        this.#shipped = min(this.#shipped, removedFrom);
-        yield* this.#failOnce(message, this.#receipts, { id, next });
+        this.#shipped = min(this.#shipped, removed.from);
+        yield* this.#failOnce(message, this.#receipts, removed);
       }
       if (isLast) return next;
       if (last === undefined && next > this.#shipped) {

@@ -1,6 +1,7 @@
 // Implements `Log.scan`: yields the records that a log has, oldest or newest first.
 
 import { decodeFrames } from "../frame.js";
+import { max, min } from "./bigint.js";
 import { checkNumber, checkOffset, checkOptions, invalid } from "./check.js";
 import { ProglogError } from "./error.js";
 import { NO_RECORDS, ReadAhead, SCANNED_BYTES } from "./read_ahead.js";
@@ -78,7 +79,11 @@ export async function* scanForward({ calls, queue, isClosed }, options) {
 export async function* scanBackward({ calls, queue }, options) {
   const { from, to, limit } = rangeOf(options);
   // The cached offsets may lack another tab's appends.
-  await queue.read((call) => call("look"));
+  await queue.read(async (call) => {
+    await call("look");
+    // Fail as a forward scan does.
+    if (from !== undefined && from > calls.offsets.nextOffset) await call("readBatch", from, SCANNED_BYTES);
+  });
   const { ends } = calls;
   const seen = ends.length;
   /** The records from this offset on were yielded. */
@@ -124,14 +129,4 @@ export async function* scanBackward({ calls, queue }, options) {
     // Widen the window as long as it leaves the batch half empty, or lies in a gap.
     if (within.reduce((bytes, { frame }) => bytes + frame.length, 0) < SCANNED_BYTES / 2) window *= 2n;
   }
-}
-
-/** @param {bigint} a @param {bigint} b */
-function min(a, b) {
-  return a < b ? a : b;
-}
-
-/** @param {bigint} a @param {bigint} b */
-function max(a, b) {
-  return a > b ? a : b;
 }

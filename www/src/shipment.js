@@ -2,6 +2,7 @@
 // Also tells how far a server's receipts reach.
 
 import { decodeFrame, LENGTH_BYTES } from "../frame.js";
+import { max, min } from "./bigint.js";
 
 const OFFSET_MAX = 2n ** 63n - 2n;
 /** The first 32 bytes of XXH3's default secret, as little-endian words. */
@@ -16,7 +17,7 @@ const SECRET = [0xbe4b_a423_396c_feb8n, 0x1cad_21f7_2c81_017cn, 0xdb97_9083_e96d
  * @property {bigint | undefined} last the offset of the last record, if there is one
  * @property {boolean} isLast whether the source is fully sent and a newer source follows it
  * @property {number | undefined} [revision] the log's revision at the read
- * @property {bigint | undefined} [removedFrom] set if the records from this offset to `next` were removed before they were sent
+ * @property {{ from: bigint } & import("./sources.js").Passed} [removed] the range of records that were removed before they were sent
  */
 
 /**
@@ -118,14 +119,4 @@ function shortXxh3(view, bytes) {
  */
 export function indexOf(all, one) {
   return all.findIndex(({ id }) => `${id}` === `${one.id}`);
-}
-
-/** @param {bigint} a @param {bigint} b */
-export function min(a, b) {
-  return a < b ? a : b;
-}
-
-/** @param {bigint} a @param {bigint} b */
-export function max(a, b) {
-  return a > b ? a : b;
 }

@@ -6,8 +6,9 @@
 // The files also hold a *cursor* for each target: the offset below which nothing is left to send or to report. If the
 // log's lowest offset passes a cursor, records were removed before they were sent.
 
+import { max, min } from "./bigint.js";
 import { digest, toHex } from "./digest.js";
-import { indexOf, max, min, shippedBy } from "./shipment.js";
+import { indexOf, shippedBy } from "./shipment.js";
 
 /**
  * The records from offset `from` up to the next source are shipped under `id`.
@@ -48,6 +49,8 @@ import { indexOf, max, min, shippedBy } from "./shipment.js";
 export const SOURCE_FILES = ["sources-0", "sources-1"];
 const ID_BYTES = 16;
 const DIGEST_DIGITS = 64;
+/** Spaces keep a file's size the same from one write to the next, so that a write needs no free quota. */
+const PADDED_TO = 4000;
 /** Largest number of sources. If a log is truncated more often, some of its records are sent again. */
 const SOURCES_MAX = 1000;
 /** Maximum receipts per target, and in total. Once a receipt is evicted, a loss of its records goes unreported. */
@@ -214,7 +217,8 @@ export class Sources {
       cursors: [...this.#cursors].map(([target, cursor]) => [target, `${cursor}`]),
       ...(cutBelow !== undefined && { cutBelow: `${cutBelow}` }),
     });
-    const bytes = new TextEncoder().encode((await digest(text)) + text);
+    const padded = text.padEnd(Math.ceil(text.length / PADDED_TO) * PADDED_TO);
+    const bytes = new TextEncoder().encode((await digest(padded)) + padded);
     const name = /** @type {string} */ (SOURCE_FILES[state.generation % SOURCE_FILES.length]);
     await this.#files.write(name, bytes);
     this.#state = state;

@@ -54,7 +54,7 @@ function sourceFilesIn(directory) {
     async write(name, bytes) {
       const file = await openFile(await directory.getFileHandle(name, { create: true }));
       try {
-        file.truncate(0);
+        if (file.getSize() > bytes.length) file.truncate(bytes.length);
         if (file.write(bytes, { at: 0 }) !== bytes.length) {
           throw new ProglogError("StorageFull", "there is no space left to save which records were shipped; free some space and try again");
         }

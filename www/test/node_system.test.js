@@ -127,6 +127,27 @@ test("a process that exits keeps the buffered records of all its logs, with one 
   }
 });
 
+test("a last record is kept after an idle moment, and from the application's exit listener", async () => {
+  const endings = {
+    synced: `setTimeout(() => { log.append("last"); setImmediate(() => process.exit(1)); }, 30);`,
+    buffered: `process.on("exit", () => log.append("last"));`,
+  };
+  for (const [durability, ending] of Object.entries(endings)) {
+    run(`const log = await Log.open("last-${durability}", { durability: "${durability}" }); await log.append("first"); ${ending}`);
+    await using log = await Log.open(at(`last-${durability}`));
+    assert.equal(log.nextOffset, 2n, durability);
+  }
+});
+
+test("fake timers do not stop calls", () => {
+  const { stdout, stderr } = run(`
+    (await import("node:test")).mock.timers.enable({ apis: ["setImmediate", "setTimeout"] });
+    const log = await Log.open("fake timers", { durability: "buffered" });
+    for (const end = Date.now() + 50; Date.now() < end; ) await log.append("x");
+    console.log("done");`);
+  assert.match(stdout, /^done/, stderr);
+});
+
 test("a loop of awaited calls lets timers run", async () => {
   const log = await filled(at("busy"), 2);
   const consumer = await log.consumer("reader");

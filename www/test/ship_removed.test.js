@@ -61,6 +61,11 @@ const CASES = {
   "removed before the server was ever reached": ["0 to 1", async (it) => [await it.ship({ headers: () => Promise.reject(new Error("offline")) }), await it.log.truncateBefore(2)]],
   "removed from a new source": ["2 to 3", async (it) => [await it.ship(), await it.log.truncateAfter(1), await it.append(3), await it.log.truncateBefore(4)]],
   "removed after a reset": ["0 to 1", async (it) => [await it.ship(), await it.log.reset(), await it.append(3), await it.log.truncateBefore(2)]],
+  "removed from several sources at once": ["3 to 7", async (it) => {
+    await it.ship();
+    for (let n = 0; n < 3; n++) [await it.append(3), await it.log.truncateAfter(it.log.nextOffset - 2n)];
+    await it.log.truncateBefore(8);
+  }],
   "removed with their whole source": ["3 to 5", async (it) => {
     await it.ship();
     await it.append(3);

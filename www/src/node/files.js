@@ -81,10 +81,10 @@ export class DiskFiles {
   static openImport(directory, isLocked) {
     const isNew = !existsSync(directory);
     makeDirectory(directory);
-    checkEmpty(directory);
+    checkEmpty(directory, isLocked);
     let files;
     try {
-      files = new DiskFiles(directory, isLocked, () => checkEmpty(directory));
+      files = new DiskFiles(directory, isLocked, () => checkEmpty(directory, isLocked));
       files.#import = { isNew };
       removeFiles(directory);
       files.#in(UNFINISHED, "w", fsyncSync);
@@ -277,9 +277,10 @@ function importedInto(directory) {
   return lstatSync(marker, { throwIfNoEntry: false })?.isFile() ? readFileSync(marker, "utf8").split("\0").slice(0, -1) : undefined;
 }
 
-/** Throws unless a directory is empty, or has only what an interrupted import has left. @param {string} directory */
-function checkEmpty(directory) {
-  const imported = importedInto(directory);
+/** Throws unless a directory is empty, or has only what an interrupted import has left. @param {string} directory @param {boolean} isLocked */
+function checkEmpty(directory, isLocked) {
+  // Only the lock tells an interrupted import from one that is running.
+  const imported = isLocked && importedInto(directory);
   const isLeft = (/** @type {string} */ name) => imported && (name === UNFINISHED || imported.includes(name) || (imported.length > 0 && OWN.test(name)));
   if (readdirSync(directory).every((name) => IN_EMPTY.includes(name) || isLeft(name))) return;
   throw invalid(`the directory ${directory} is not empty; import into another, or delete it`);

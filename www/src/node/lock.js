@@ -108,7 +108,8 @@ function openDirectory(directory) {
     return openSync(directory, constants.O_RDONLY | constants.O_DIRECTORY);
   } catch (error) {
     if (codeOf(error) !== "ENOTDIR") throw error;
-    throw new ProglogError("Io", `${directory} is not a directory; give another path, or move the file away`);
+    const advice = directory.endsWith(".tar") ? "use Log.import to make a log from an archive" : "give another path, or move the file away";
+    throw new ProglogError("Io", `${directory} is not a directory; ${advice}`);
   }
 }
 

@@ -1,25 +1,32 @@
 // Fits logs into their process: lets its event loop run between calls, and saves buffered records when it exits.
 
-import timers from "node:timers";
+import { access } from "node:fs";
 
 /** How long calls may follow each other before timers, signals and I/O get a turn. */
 const BUSY_MS_MAX = 10;
-/** Taken now, because a test that later installs fake timers would stop all calls. */
-const { setImmediate } = timers;
 
-let yieldAtMs = 0;
+/** The time of the first call since the event loop last had a turn. @type {number | undefined} */
+let busySinceMs;
 /** @type {Promise<void> | undefined} */
 let yielding;
+let isExiting = false;
 
 /**
  * Returns a promise to await if the event loop is due for a turn. Calls do their I/O synchronously, so a loop that awaits
  * them would never leave the microtask queue. All logs of a thread share one schedule.
  */
 export function yieldIfDue() {
-  if (performance.now() < yieldAtMs) return undefined;
+  // At exit, the event loop has ended.
+  if (isExiting) return undefined;
+  if (busySinceMs === undefined) {
+    busySinceMs = performance.now();
+    setImmediate(() => (busySinceMs = undefined));
+  }
+  if (performance.now() - busySinceMs < BUSY_MS_MAX) return undefined;
+  // Wait for I/O, because a test's fake timers would never fire.
   return (yielding ??= new Promise((resolve) => {
-    setImmediate(() => {
-      [yielding, yieldAtMs] = [undefined, performance.now() + BUSY_MS_MAX];
+    access(".", () => {
+      yielding = busySinceMs = undefined;
       resolve();
     });
   }));
@@ -29,9 +36,13 @@ export function yieldIfDue() {
 const exitTasks = new Set();
 
 function runExitTasks() {
-  // The event loop has ended, so calls from the application's own listeners must not wait for it.
-  yieldAtMs = Infinity;
+  isExiting = true;
   exitTasks.forEach((task) => task());
+}
+
+/** Runs the exit tasks again if they have run, because the application's own listeners may still make calls. */
+export function repeatExitTasks() {
+  if (isExiting) runExitTasks();
 }
 
 /**

@@ -63,7 +63,8 @@ impl<B: Backend> Log<B> {
     }
 
     /// Like [`Log::truncate_after`], but only if the next record would get `expected_next_offset`. So an undo does not
-    /// remove records that another thread has appended since you looked.
+    /// remove records that another thread has appended since you looked. Only offsets are compared, so it does not
+    /// notice a truncation that as many appends have followed.
     ///
     /// # Errors
     ///
