@@ -233,7 +233,10 @@ fn call(log: &Log, options: &Options, rng: &mut Rng) -> String {
         48 => describe("truncate_before", log.truncate_before(at.min(other))),
         49 if rng.bool() => {
             let expected = [log.next_offset(), other][rng.usize(..2)];
-            describe("truncate_after_if", log.truncate_after_if(at.max(other), expected))
+            describe(
+                "truncate_after_if",
+                log.truncate_after_if(at.max(other), expected),
+            )
         }
         49 => describe("truncate_after", log.truncate_after(at.max(other))),
         50 if rng.u8(..4) == 0 => describe("reset", log.reset()),
