@@ -410,7 +410,7 @@ export class LogBase extends Closable {
 
   /**
    * Removes all records above this offset. For an undo, give `expectedNextOffset`, so that it fails if another tab has
-   * appended since. Only offsets are compared, so it does not notice a truncation that as many appends have followed.
+   * appended since. It also fails after another tab's truncation of which this tab has not yet heard.
    *
    * @param {bigint | number} offset
    * @param {{ expectedNextOffset?: bigint | number }} [options]
@@ -422,7 +422,7 @@ export class LogBase extends Closable {
     checkOptions(options, "truncateAfter", ["expectedNextOffset"]);
     const { expectedNextOffset } = options;
     if (expectedNextOffset === undefined) return this.#change("truncateAfter", offset);
-    return this.#change("truncateAfter", offset, checkOffset(expectedNextOffset));
+    return this.#change("truncateAfter", offset, checkOffset(expectedNextOffset), this.#calls.revision);
   }
 
   /**

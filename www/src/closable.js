@@ -10,9 +10,12 @@
 export const Closable = /** @type {new () => Disposal} */ (
   /** @type {unknown} */ (
     class {
-      /** @this {{ close: () => Promise<void> }} */
+      /** @this {{ close: () => Promise<void>, durableOffset?: bigint, nextOffset?: bigint }} */
       [Symbol.asyncDispose ?? Symbol.for("Symbol.asyncDispose")]() {
-        return this.close();
+        return this.close().catch((error) => {
+          // A failed write was already reported. If it has cost no acknowledged record, do not hide that error with this one.
+          if (error.kind !== "Poisoned" || this.nextOffset === undefined || this.durableOffset !== this.nextOffset) throw error;
+        });
       }
     }
   )

@@ -255,8 +255,15 @@ export class OpenLog {
     return this.#log.offsetSince(timestampMs);
   }
 
-  /** @param {bigint} offset @param {bigint} [expected] */
-  truncateAfter(offset, expected) {
+  /** @param {bigint} offset @param {bigint} [expected] @param {number} [revision] the last one that the caller knew */
+  async truncateAfter(offset, expected, revision) {
+    // After a truncation, appends may have restored the next offset with records that the caller has never seen.
+    const { nextOffset } = this.#log;
+    const intactTo = this.#revisions.intactTo(revision, nextOffset) ?? nextOffset;
+    if (expected === nextOffset && intactTo < nextOffset) {
+      const message = `the log was truncated to offset ${intactTo} in the meantime, so nothing was changed; read it again`;
+      throw new ProglogError("Conflict", message, { expected, nextOffset });
+    }
     return this.#cut(() => this.#log.truncateAfter(offset, expected));
   }
 
@@ -551,8 +558,8 @@ export class OpenLog {
     if (kind !== "StorageFull") return error;
     return new ProglogError(
       "StorageFull",
-      `${message}; ${await this.#files.room()}. All acknowledged records of "${this.#name}" can be read; remove records ` +
-        "or free some space, and open the log again before appending",
+      `${message}; ${await this.#files.room()}. All acknowledged records of "${this.#name}" can be read; open the log ` +
+        "again, and remove records or free some space before appending",
     );
   }
 }

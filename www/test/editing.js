@@ -75,6 +75,20 @@ export const CASES = {
     same(await offsetsOf(other.scan({ reverse: true })), [0]);
   },
 
+  async "an undo spares a record that has just replaced its own"(open) {
+    const [log, other] = await open();
+    await log.appendBatch(["title", "mine"]);
+    const replaced = Promise.all([other.truncateAfter(0), other.append("another tab's")]);
+    await Promise.allSettled([replaced, log.truncateAfter(0, { expectedNextOffset: 2 })]);
+    same(new TextDecoder().decode((await other.read(1)).value), "another tab's");
+  },
+
+  async "a reverse scan from beyond the end fails"(open) {
+    const [log] = await open();
+    await log.append("title");
+    same(await offsetsOf(log.scan({ from: 2, reverse: true })), ["OffsetOutOfRange"]);
+  },
+
   async "an unknown or invalid option is an error, and changes nothing"(open) {
     const [log] = /** @type {any[]} */ (await open());
     await log.appendBatch(values(3));

@@ -116,6 +116,15 @@ test("a log whose quota is full can be read and exported, and frees space withou
   }
 });
 
+test("disposal reports a full quota only if it has cost acknowledged records", IN_CHROMIUM, async (t) => {
+  for (const [durability, expected] of [["synced", "ok"], ["buffered", "StorageFull"]]) {
+    const kind = await run(await newOrigin(t, 6 * MIB), `const log = await Log.open("full", { durability: "${durability}" });
+      while ((await kindOf(log.append(new Uint8Array(5000).fill(1)))) === "ok");
+      return kindOf(log[Symbol.asyncDispose]());`);
+    assert.equal(kind, expected);
+  }
+});
+
 test("buffered records that a full quota has cost are reported after space was freed", IN_CHROMIUM, async (t) => {
   const page = await newOrigin(t, 6 * MIB);
   const [lost, synced] = await run(page, `const log = await Log.open("full", { segmentBytesMax: 300_000, durability: "buffered" });
