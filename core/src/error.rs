@@ -192,7 +192,7 @@ pub enum Error {
     InvalidArgument(String),
 
     /// The file system, or another [`Backend`](crate::storage::Backend) that holds the files, failed.
-    #[error("could not {action} {file}: {source}")]
+    #[error("could not {action} {file}: {source}{}", advice_for(file, source))]
     Io {
         /// The action that failed: "read", "write", "sync" and so on.
         action: &'static str,
@@ -448,6 +448,22 @@ impl Error {
     pub(crate) fn is_disk_full(&self) -> bool {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
         matches!(self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
+    }
+}
+
+/// Returns the end of the message of an [`Error::Io`] whose source alone would mislead.
+fn advice_for(file: &str, source: &io::Error) -> &'static str {
+    #[cfg(unix)]
+    if source.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) {
+        return "; raise the limit with `ulimit -n`, or close other logs";
+    }
+    let is_file = matches!(
+        source.kind(),
+        io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists
+    );
+    match is_file && file.ends_with(".tar") {
+        true => "; unpack the archive into a directory first",
+        false => "",
     }
 }
 

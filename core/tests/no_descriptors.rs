@@ -1,10 +1,13 @@
-//! A process that has reached its limit of open files can still sync the directory of its log. The limit applies to the
-//! whole process, so this test has a file of its own.
+//! A process that has reached its limit of open files can still sync the directory of its log, and is told how to raise
+//! the limit. It applies to the whole process, so this test has a file of its own.
 #![cfg(unix)]
 
 use std::fs::File;
 
-use proglog::storage::{Backend, FsBackend};
+use proglog::{
+    Log, Options,
+    storage::{Backend, FsBackend},
+};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 #[test]
@@ -19,5 +22,7 @@ fn a_directory_is_synced_without_another_descriptor() {
     setrlimit(Resource::Nofile, none).unwrap();
     assert!(File::open(directory.path()).is_err());
     files.sync_directory().unwrap();
+    let refused = Log::open(directory.path().join("other"), Options::new()).unwrap_err();
     setrlimit(Resource::Nofile, limit).unwrap();
+    assert!(refused.to_string().contains("`ulimit -n`"), "{refused}");
 }

@@ -20,7 +20,7 @@ use std::fmt;
 pub enum Limitation {
     /// The log's lock may not keep out a writer on another machine or through another mount.
     Lock,
-    /// The file system cannot sync directories.
+    /// The file system, or the host of a WASI program, cannot sync directories.
     DirectorySync,
     /// The file system cannot make the drive empty its cache.
     DriveCache,
@@ -35,6 +35,10 @@ impl fmt::Display for Limitation {
             Self::Lock => {
                 "this file system may not keep out a second writer on another machine or in another container; two \
                  writers destroy each other's records, so make sure that only one writes to this log"
+            }
+            Self::DirectorySync if cfg!(target_os = "wasi") => {
+                "this WASI host cannot sync directories, so a power cut may remove the newest files and their \
+                 records; to survive power cuts, make the host allow `fd_sync` on the log's directory"
             }
             Self::DirectorySync => {
                 "this file system cannot sync directories, so a power cut may remove the newest files and their \

@@ -330,3 +330,19 @@ fn no_server_starts_empty_after_a_killed_restore() {
         proglog_harness::Server::try_start(crate::program::serve("native", volume.path(), &[]));
     assert!(started.is_err_and(|it| it.contains("has not ended")));
 }
+
+#[test]
+fn an_archive_in_place_of_a_directory_is_named_as_one() {
+    let log = NewLog::new("native");
+    let archive = log.path().join("export.tar");
+    fs::write(&archive, [0; 1024]).unwrap();
+    let (_, said) = failed(proglog("native", "info", &[&archive]), b"");
+    assert!(said.contains("is an archive; unpack it"), "{said}");
+    for opened in [
+        Log::open(&archive, Options::new()),
+        Log::open_read_only(&archive, Options::new()),
+    ] {
+        let said = opened.unwrap_err().to_string();
+        assert!(said.contains("unpack the archive"), "{said}");
+    }
+}

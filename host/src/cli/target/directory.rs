@@ -69,13 +69,16 @@ fn file_names(directory: &Path) -> BTreeSet<String> {
 pub(crate) fn require_directory(directory: &Path) -> Result<(), Failure> {
     match fs::metadata(directory) {
         Ok(found) if found.is_dir() => Ok(()),
-        Ok(_) => Err(Failure::new(
-            "invalid_argument",
-            format!(
-                "{} is a file; give the directory that holds the log",
-                directory.display()
-            ),
-        )),
+        Ok(_) => {
+            let advice = match directory.extension().is_some_and(|it| it == "tar") {
+                true => {
+                    "is an archive; unpack it with `tar -xf ARCHIVE -C DIR`, and give that directory"
+                }
+                false => "is a file; give the directory that holds the log",
+            };
+            let message = format!("{} {advice}", directory.display());
+            Err(Failure::new("invalid_argument", message))
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Failure::no_log(directory)),
         Err(error) => Err(Failure::io("open", directory, &error)),
     }
