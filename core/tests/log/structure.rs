@@ -22,7 +22,10 @@ fn imports_point_down() {
     };
     // A name that the root re-exports belongs to the layer that defines it.
     for (path, code) in &files {
-        for line in code.lines().filter_map(|it| it.strip_prefix("pub ")) {
+        for line in code
+            .lines()
+            .filter_map(|it| it.trim_start().strip_prefix("pub "))
+        {
             if let Some(("struct" | "enum" | "trait" | "type" | "mod", rest)) = line.split_once(' ')
             {
                 layers.entry(first_word(rest)).or_insert(layer_of(path));

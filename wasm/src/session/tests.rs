@@ -363,7 +363,7 @@ fn names_and_flags_are_checked() {
         status(open(&mut session, &[0xff, 0xfe], 0)),
         Status::InvalidArgument
     );
-    for flags in [6, 16, -1, i32::MIN] {
+    for flags in [6, 32, -1, i32::MIN] {
         assert_eq!(
             status(open(&mut session, b"log", flags)),
             Status::InvalidArgument
