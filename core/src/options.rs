@@ -384,6 +384,7 @@ pub struct Retention {
     /// See [`Retention::age_max`](Self::age_max()).
     pub age_max: Option<Duration>,
     /// See [`Retention::remove_consumed`](Self::remove_consumed()).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub remove_consumed: bool,
     #[serde(skip)]
     pub(crate) size_rule: SizeRule,
