@@ -80,7 +80,7 @@ export const CASES = {
     await log.appendBatch(["title", "mine"]);
     const replaced = Promise.all([other.truncateAfter(0), other.append("another tab's")]);
     await Promise.allSettled([replaced, log.truncateAfter(0, { expectedNextOffset: 2 })]);
-    same(new TextDecoder().decode((await other.read(1)).value), "another tab's");
+    same(new TextDecoder().decode((await other.read(1))?.value), "another tab's");
   },
 
   async "a reverse scan from beyond the end fails"(open) {

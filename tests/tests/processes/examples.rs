@@ -49,13 +49,14 @@ examples!(
     errors,
     follow,
     key_value,
+    newest,
     orders,
     subscribe,
     write_ahead
 );
 
 /// Commands that run one after the other in one directory, each with a part of its output.
-const COMMANDS: [(&str, &str); 20] = [
+const COMMANDS: [(&str, &str); 21] = [
     ("orders", "b\"sent\""),
     ("subscribe", "offset: 4, value: b\"paid\""),
     ("consumer", "offset: 0, value"),
@@ -63,6 +64,7 @@ const COMMANDS: [(&str, &str); 20] = [
     ("errors", "stored at 0"),
     ("errors", "stored at 1"),
     ("bounded", "..Offset(100000)"),
+    ("newest", "since 2026 began"),
     ("write_ahead sky=grey checkpoint sea=green crash", "failed"),
     ("write_ahead sky=blue", r#"{"sea": "green", "sky": "blue"}"#),
     (
