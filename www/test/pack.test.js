@@ -20,7 +20,7 @@ const HTML = '<!doctype html><title>app</title><script type="module" src="main.j
 
 const BUNDLERS = readFileSync(join(WWW, "docs/bundlers.md"), "utf8");
 const PAGES = ["docs/log.md", "docs/bundlers.md", "docs/replicas.md", "docs/browsers.md", "README.md"].map((name) => readFileSync(join(WWW, name), "utf8"));
-/** The JavaScript blocks in `PAGES`. The first three are the quick start, further examples, and the Node.js example. */
+/** The JavaScript blocks in `PAGES`. The first two are the quick start and further examples. */
 const SHOWN = [...PAGES.join("").matchAll(/^```js\n(.*?)^```/gms)].map(([, block = ""]) => block);
 
 const scratch = new Scratch();
@@ -192,8 +192,9 @@ test("in Node.js: a directory that the program opens", async () => {
 });
 
 test("what the manual shows can be done, and is as large as it says", async () => {
-  assert.equal(SHOWN.length, 28);
-  const [start = "", more = "", node = ""] = SHOWN;
+  assert.equal(SHOWN.length, 30);
+  const [start = "", more = ""] = SHOWN;
+  const node = SHOWN.find((block) => block.includes('"proglog/node"')) ?? assert.fail();
   const app = newApp("shown", `${start}\nglobalThis.outcome = \`\${offset} \${record.key.length} \${log.nextOffset}\`;`);
   await bundle(app, ["main.js"]);
   await served(join(app, "dist"), async (origin) => {
@@ -344,7 +345,7 @@ declare const device: Device;
   const shown = SHOWN.map((block, n) => {
     const name = `shown-${n}.ts`;
     // A fragment gets its own scope, in which it can declare the given names again.
-    const code = block.includes("import") ? block : `${given}{\n${block}}`;
+    const code = /^import /m.test(block) ? block : `${given}{\n${block}}`;
     writeFileSync(join(app, name), `${code}\nexport {};\n`);
     return name;
   });
@@ -354,8 +355,10 @@ declare const device: Device;
     ["--module", "nodenext", "--moduleResolution", "nodenext"],
   ];
   for (const kind of kinds) {
-    const web = ["--lib", "es2022,dom,dom.iterable,dom.asynciterable", "--types", "", "browser.ts", ...shown];
-    run(process.execPath, [TSC, ...strict, ...kind, ...web], app);
+    const web = "es2022,dom,dom.iterable,dom.asynciterable";
+    run(process.execPath, [TSC, ...strict, ...kind, "--lib", web, "--types", "", "browser.ts"], app);
+    // The manual uses `await using` and `Array.fromAsync`, which the package's types must not require.
+    run(process.execPath, [TSC, ...strict, ...kind, "--lib", `${web},esnext.disposable,esnext.array`, "--types", "", ...shown], app);
     const types = ["--typeRoots", join(WWW, "node_modules/@types"), "--types", "node"];
     run(process.execPath, [TSC, ...strict, ...kind, "--lib", "es2022", ...types, "server.ts"], app);
   }
