@@ -75,14 +75,17 @@ pub enum Work {
     },
     /// Sends check requests directly to the backend, bypassing the server.
     AskBackend,
-    /// Appends JSON arrays to one stream.
-    AppendBatches,
+    /// Appends JSON arrays to streams chosen at random.
+    AppendBatches {
+        streams: usize,
+        messages: usize,
+    },
     Create {
         streams: usize,
     },
     /// Creates streams that take 30 small messages, are closed, and expire a second later.
     Chats,
-    /// Each client repeatedly reads one of the JSON streams from start to end.
+    /// Each client repeatedly reads its share of the JSON streams from start to end.
     CatchUp {
         streams: usize,
     },
@@ -109,7 +112,7 @@ impl Work {
     pub fn slice(self) -> Option<Duration> {
         match self {
             Self::Append { streams: 1 }
-            | Self::AppendBatches
+            | Self::AppendBatches { .. }
             | Self::CatchUp { .. }
             | Self::ReadBesideWriter => Some(Duration::from_secs(1)),
             // A server makes a checkpoint when it is resumed, so shorter turns would have more than a steady load has.
@@ -143,7 +146,9 @@ impl Load<'_> {
             Work::AppendFollowed { streams } => self.append_followed(streams).await,
             Work::Ordinary { streams, rate } => self.append_ordinarily(streams, rate).await,
             Work::AskBackend => self.ask_backend().await,
-            Work::AppendBatches => self.append_batches().await,
+            Work::AppendBatches { streams, messages } => {
+                self.append_batches(streams, messages).await
+            }
             Work::Create { streams } => self.create(streams).await,
             Work::Chats => self.chats().await,
             Work::CatchUp { streams } => self.catch_up(streams).await,
@@ -348,12 +353,14 @@ impl Load<'_> {
         self.measure(&mut clients, &ask, self.wait(TIME)).await
     }
 
-    async fn append_batches(&self) -> Result<Figures> {
-        self.prepare(1, JSON).await?;
-        let batch = json_batch();
+    async fn append_batches(&self, streams: usize, messages: usize) -> Result<Figures> {
+        self.prepare(streams, JSON).await?;
+        let batch = json_batch(messages);
         let request = async |client: &mut Client| {
-            client.append(0, (JSON, batch.as_bytes())).await?;
-            Ok(Some(BATCH_MESSAGES as f64))
+            client
+                .append(random(streams), (JSON, batch.as_bytes()))
+                .await?;
+            Ok(Some(messages as f64))
         };
         self.measure(&mut self.connect().await?, request, self.wait(TIME))
             .await
@@ -402,7 +409,7 @@ impl Load<'_> {
         self.prepare(streams, JSON).await?;
         let (mut writer, batch) = (
             Client::Http(Connection::open(self.server.port).await?),
-            json_batch(),
+            json_batch(BATCH_MESSAGES),
         );
         let batches = CATCH_UP_BATCHES / streams;
         for at in (0..batches * streams).filter(|_| self.earlier_runs == 0) {
@@ -423,6 +430,7 @@ impl Load<'_> {
                 let expected = batches * (batch.len() - 1);
                 ensure!(*read == expected, "read {read} bytes of {expected}");
                 (reader.offset, *read) = ("-1".to_owned(), 0);
+                reader.stream = (reader.stream + self.clients) % streams;
             }
             Ok(Some(bytes as f64 / f64::from(1 << 20)))
         };
@@ -670,8 +678,8 @@ fn json_message() -> String {
     format!(r#"{{"text":"{}{text}"}}"#, char::from(MARK))
 }
 
-fn json_batch() -> String {
-    format!("[{}]", vec![json_message(); BATCH_MESSAGES].join(","))
+fn json_batch(messages: usize) -> String {
+    format!("[{}]", vec![json_message(); messages].join(","))
 }
 
 fn random(below: usize) -> usize {

@@ -54,6 +54,7 @@ pub fn of_server() -> Vec<Row> {
     use {Figure::*, Goal::{AtMost, Ratio, RatioToRow}};
     let (all, http) = (&[Wasm, Native, Peer, Redis, Nats(1)], &[Wasm, Native, Peer]);
     let append = |streams| Work::Append { streams };
+    let batches = |streams, messages| Work::AppendBatches { streams, messages };
     let of_users = |id, rule, work, title, goal| Row { has_jwts: true, rule, ..row(id, 64, work, &[Wasm, Native], &[(title, Rate, goal)]) };
     let ordinary = |id, rate, title| row(id, 1, Work::Ordinary { streams: 1000, rate }, &[Wasm, Native, Peer, Redis], &[
         (title, P50Ms, Ratio(1.0)),
@@ -92,12 +93,14 @@ pub fn of_server() -> Vec<Row> {
         row("chats", 64, Work::Chats, http, &[("chats a second: created, 30 messages, closed, expired; 64 clients", Rate, Goal::None)]),
         row("catch-up", 16, Work::CatchUp { streams: 1 }, http, &[("catching up, MiB a second: 16 readers, JSON", Rate, Ratio(1.0))]),
         row("apart", 16, Work::CatchUp { streams: 16 }, http, &[("catching up, MiB a second: each reader with its own stream", Rate, Goal::None)]),
+        row("catch-up-300", 16, Work::CatchUp { streams: 300 }, http, &[("catching up, MiB a second: 16 readers, 300 streams", Rate, Goal::None)]),
         row("events", 1000, Work::Events, http, &[
             ("processor time of a delivery, µs: 1,000 readers of events", ProcessorUs, Ratio(1.0)),
             ("p99 of a delivery, ms: 1,000 readers of events", P99Ms, Ratio(1.0)),
         ]),
-        row("batches-1", 1, Work::AppendBatches, http, &[("messages a second in batches of 100: 1 client", Rate, Goal::None)]),
-        row("batches-64", 64, Work::AppendBatches, http, &[("messages a second in batches of 100: 64 clients", Rate, Ratio(1.1))]),
+        row("batches-1", 1, batches(1, 100), http, &[("messages a second in batches of 100: 1 client", Rate, Goal::None)]),
+        row("batches-64", 64, batches(1, 100), http, &[("messages a second in batches of 100: 64 clients", Rate, Ratio(1.1))]),
+        row("batches-8-streams", 48, batches(8, 80), http, &[("messages a second in batches of 80: 48 clients, 8 streams", Rate, Goal::None)]),
         row("read-beside-writer", 1, Work::ReadBesideWriter, &[Wasm, Native], &[
             ("random reads a second with `GET /`: 1 client, beside 1 writer", Rate, Goal::None),
             ("p99 of such a read, ms", P99Ms, Goal::None),
