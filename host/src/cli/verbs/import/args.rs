@@ -20,7 +20,7 @@ use crate::cli::{exchange::Format, options::SizeArgs, target::EngineArgs};
 /// The first line of a JSON export declares its end offset. If the input ends earlier, because the export failed or was
 /// cut short, its records are imported, but the exit code is 4. To import only a part of a log, export that part with
 /// --to. With --format binary, the import detects an export that failed or was stopped, but not a file that was
-/// cut later exactly between two frames. Empty input is refused.
+/// cut later exactly between two batches. Empty input is refused.
 ///
 /// Only a stream can store the summary in a stream's export. If another log is left without both the summary and the
 /// records that it replaced, the exit code is 4, unless you use --renumber.
