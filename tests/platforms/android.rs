@@ -1,4 +1,4 @@
-//! Opens a log twice. `run` links the Android build of this program against glibc, whose file calls are alike.
+//! Opens a log twice. `run` links the Android build of this program against musl, whose file calls are alike.
 
 use proglog::{
     Error, Log, Options, Result,
