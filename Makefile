@@ -129,7 +129,7 @@ doc: setup-rust ## build the Rust documentation of the crates that the manual us
 docs: setup-rust setup-node ## build the manual as a static site in target/site, with search, the reference and the demo (needs Python)
 	@.ci/setup site
 	@cargo build $(DEV) --bin proglog --example npm
-	@node www/build.js --any-size
+	@node www/build.js
 	@$(MAKE) --no-print-directory check-docs
 
 check-docs: doc ## rebuild the site and check its links, with the program and npm package that `make docs` or the tests built

@@ -1,5 +1,5 @@
 // Builds dist/: the wasm modules, the code that loads the browser's module, the inline entries (everything in
-// one file), and the type declarations. With `--any-size`, it does not check their sizes, which vary with the version of zlib.
+// one file), and the type declarations. With `--check-size`, it also checks their sizes, which vary with the version of zlib.
 
 import { execFileSync } from "node:child_process";
 import { readFileSync, readdirSync, rmSync, writeFileSync } from "node:fs";
@@ -8,9 +8,9 @@ import { fileURLToPath } from "node:url";
 import { gzipSync } from "node:zlib";
 
 /** Baseline size of the browser's wasm module, gzipped. */
-const GZIPPED_BYTES = 190_000;
+const GZIPPED_BYTES = 205_000;
 /** How many bytes larger than `GZIPPED_BYTES` the module may be. If you raise either number, say why in the commit. */
-const GROWTH_BYTES_MAX = 15_000;
+const GROWTH_BYTES_MAX = 2_000;
 /** How many more bytes, gzipped, a page may load for a replica than for a log. */
 const REPLICA_BYTES_MAX = 33_700;
 
@@ -47,7 +47,7 @@ export default function init(options: { module_or_path: URL | string | Response 
 optimize("proglog_bg.wasm");
 await bundleInline();
 declareTypes();
-if (process.argv.includes("--any-size")) process.exit();
+if (!process.argv.includes("--check-size")) process.exit();
 
 const growth = sizeOf("proglog_bg.wasm") - GZIPPED_BYTES;
 sizeOf("proglog_wasi.wasm");

@@ -15,7 +15,7 @@ const server = await serveFiles(directory, Number(port)).catch(({ code, message 
   return fail(`${why}; choose another port with: make demo DEMO_PORT=NUMBER`);
 });
 console.log("==> Building the npm package");
-const { status } = spawnSync(process.execPath, [fileURLToPath(new URL("build.js", import.meta.url)), "--any-size"], { stdio: "inherit" });
+const { status } = spawnSync(process.execPath, [fileURLToPath(new URL("build.js", import.meta.url))], { stdio: "inherit" });
 if (status !== 0) fail("the npm package could not be built; see the errors above");
 await writeDemo(resolve(directory));
 const address = /** @type {import("node:net").AddressInfo} */ (server.address());

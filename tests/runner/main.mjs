@@ -145,7 +145,7 @@ async function runBoth({ programs: isBuilt, rust, required = [], node, checks, l
   const builds = [TestProgram.build(CARGO, ["--lib", "--bins", "--example=fuzz", ...tests], programs), buildExamples("core", "host")];
   const hasBuilt = report.stage("Building the Rust tests", tests.length > 0 ? builds : [], BACKGROUND_IN_TURN);
   // The compressed sizes depend on the version of zlib, so only `make test-slow` checks them.
-  const packageJob = commandJob([process.execPath, "www/build.js", ...(run === "quick" ? ["--any-size"] : [])]);
+  const packageJob = commandJob([process.execPath, "www/build.js", ...(run === "quick" ? [] : ["--check-size"])]);
   const hasPackage = toolsInstalled.then(() => report.stage("Building the npm package", [packageJob], FOREGROUND));
   const rustJobs = (/** @type {boolean} */ hasDeadlines) => rust(programs, (test) => WITHOUT_DEADLINES.test(test) !== hasDeadlines);
 
