@@ -290,6 +290,9 @@ fn removing_a_log_removes_its_consumers() -> Result<()> {
     let mut consumer = log.consumer("a")?;
     log.remove()?;
     assert!(matches!(consumer.commit(), Err(Error::Closed)));
+    assert!(!directory.join("proglog.consumers").exists());
+    // On Windows, the empty directory stays until the log's last handle is dropped.
+    drop(consumer);
     assert!(!directory.exists());
     Ok(())
 }
