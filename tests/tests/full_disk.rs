@@ -70,6 +70,31 @@ mod linux {
         }};
     }
 
+    /// Fills a disk under a size limit that is too high for it, and then lowers the limit.
+    macro_rules! a_lowered_limit_makes_room {
+        ($log:ty, $kind:expr) => {{
+            let disk = Disk::new($kind);
+            let open = |bytes_max| {
+                let options = Options::new().retention(Retention::new().bytes_max(bytes_max));
+                <$log>::open(disk.log(), options).unwrap()
+            };
+            let log = open(16 << 20);
+            let e = (0..1000).find_map(|_| log.append(&[7; 50_000]).err());
+            let kind = e.map(|e| std::io::Error::from(e).kind());
+            assert_eq!(kind, Some(ErrorKind::StorageFull));
+            assert_eq!(log.lowest_offset(), Offset(0));
+            let next = log.next_offset();
+            log.close().unwrap();
+
+            let log = open(2 << 20);
+            assert_eq!(log.append(&[7; 50_000]).unwrap(), next);
+            assert!(log.scan(..).count() * 50_000 > 1 << 20);
+            for _ in 0..200 {
+                log.append(&[7; 50_000]).unwrap();
+            }
+        }};
+    }
+
     fn trials() -> Vec<Trial> {
         let mut trials = Vec::new();
         for disk in [DiskKind::Tmpfs, DiskKind::Ext4] {
@@ -124,6 +149,14 @@ mod linux {
                     }
                 }
             }
+            add(
+                "a_lowered_limit_makes_room::Native".to_owned(),
+                Box::new(move || a_lowered_limit_makes_room!(Log, disk)),
+            );
+            add(
+                "a_lowered_limit_makes_room::Wasm".to_owned(),
+                Box::new(move || a_lowered_limit_makes_room!(sandboxed::Log, disk)),
+            );
             add(
                 "a_queue_drains::Native".to_owned(),
                 Box::new(move || a_queue_drains!(Log, disk)),

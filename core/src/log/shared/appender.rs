@@ -172,9 +172,11 @@ impl<B: Backend> Appender<B> {
         self.check_fits_index(records)?;
         self.directory.end_snapshot()?;
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-        match self.space.with_space(writer, records, bytes)? {
-            Some(with_space) => writer = with_space,
-            None => return Ok(None),
+        match self.space.with_space(writer, records, bytes) {
+            Ok(Some(with_space)) => writer = with_space,
+            Ok(None) => return Ok(None),
+            Err(e) if e.is_disk_full() && self.retainer.shrink_to_limit() => return Ok(None),
+            Err(e) => return Err(e),
         }
         let active = writer.active();
         let (has_room, is_empty) = (

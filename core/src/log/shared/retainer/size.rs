@@ -38,6 +38,16 @@ impl<B: Backend> Retainer<B> {
         made.or_else(|e| self.directory.status().may_write().then_some(()).ok_or(e))
     }
 
+    /// Enforces the size limit on a full disk, where no segment can end and make that due. Returns whether it has removed
+    /// a segment. The caller holds no lock.
+    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+    pub(crate) fn shrink_to_limit(&self) -> bool {
+        let lowest = self.segments.list().lowest();
+        // Ignore errors: the append reports the full disk, and an error that matters poisons the log.
+        let _ = self.make_room(0);
+        self.segments.list().lowest() > lowest
+    }
+
     fn make_room(&self, incoming_bytes: u64) -> Result<(), BoxedError> {
         let options = self.directory.options();
         let Some(limit) = SizeLimit::of(&options.retention, options) else {
