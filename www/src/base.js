@@ -314,7 +314,7 @@ export class LogBase extends Closable {
   }
 
   /**
-   * Returns each consumer with its committed offset, and with its lag: the number of offsets from there to the log's end.
+   * Returns each consumer with its committed offset, and with its lag: the number of offsets that the log still has from there on.
    *
    * @returns {Promise<{ name: string, offset: bigint, lag: bigint }[]>}
    */
