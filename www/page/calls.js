@@ -1,5 +1,5 @@
 // Appends and reads one record in each host, and names the call that did it. An export of the module is named only if
-// it ran; docs/start/demo.md has the rules.
+// it ran. Otherwise the page shows the HTTP request.
 
 import { ENGINE } from "./front.js";
 import { size, textOf } from "./text.js";

@@ -545,7 +545,8 @@ export class LogBase extends Closable {
    * @param {ShipOptions} [options]
    * @returns {Promise<void>}
    * @throws {ProglogError} "Refused" if the server refuses the records for good, "Corrupt" at a damaged record, "Gap" if
-   *   the server has lost records that this log no longer has
+   *   records were removed before they were sent, or the server has lost records that this log no longer has,
+   *   "TooLarge" at a batch above 1 GiB
    */
   async syncTo(url, options = {}) {
     checkOptions(options, "syncTo", SHIP_OPTIONS);

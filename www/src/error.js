@@ -1,6 +1,21 @@
 /**
  * The kind of an error. Callers can react differently to each kind.
  *
+ * - `InvalidArgument`, `ReadOnly`: the call is not allowed.
+ * - `OffsetOutOfRange`: the offset is outside the log, or a reader has missed a truncation or removed records.
+ * - `Gap`: the record was redacted, compacted or lost, buffered records were lost, or `syncTo` has missed records.
+ * - `Corrupt`: a record, an archive or the log's list of files is damaged.
+ * - `NotFound`: there is no such log, and `create` is `false`.
+ * - `Conflict`, `SequenceConflict`: an append was refused; see `error.conflict`.
+ * - `TooLarge`, `IndexFull`, `OutOfMemory`, `StorageFull`: a limit of size, memory or storage was reached.
+ * - `Io`: file access failed, or the worker or its wasm module could not be loaded.
+ * - `Poisoned`: an earlier write failed, so the log must be reopened.
+ * - `Locked`: the log is open elsewhere, or the consumer's name is in use.
+ * - `Closed`: the log or the consumer was closed, or the site's data was deleted.
+ * - `Unsupported`: the environment cannot store or lock files.
+ * - `Unavailable`: the server or the leader tab does not respond, or that tab runs an older version and must be reloaded.
+ * - `Refused`: the server rejects the records permanently.
+ *
  * @typedef {"InvalidArgument" | "OffsetOutOfRange" | "Corrupt" | "Poisoned" | "Locked" | "ReadOnly" | "Closed"
  *   | "TooLarge" | "IndexFull" | "Io" | "OutOfMemory" | "Conflict" | "SequenceConflict" | "Gap" | "StorageFull"
  *   | "Unsupported" | "Unavailable" | "Refused" | "NotFound"} Kind

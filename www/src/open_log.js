@@ -452,7 +452,7 @@ export class OpenLog {
       if (shipment.next > first) return { ...shipment, isLast: false, revision: this.#revisions.current };
       // No whole batch yet, so read more. If its last records were removed, only the next batch or the source's end shows that.
       if (frames.length >= SHIPPED_BYTES_MAX) {
-        throw new ProglogError("TooLarge", `the batch at offset ${first} is larger than 1 GiB, and cannot be sent; remove it to send the later records`);
+        throw new ProglogError("TooLarge", `the batch at offset ${first} is larger than 1 GiB, and cannot be sent; remove it with truncateBefore, and call syncTo again`);
       }
       const more = reached < end ? this.readBatch(reached, Math.max(bytesMax, frames.length)) : new Uint8Array();
       isAll = more.length === 0;
