@@ -73,24 +73,28 @@ mod linux {
     /// Fills a disk under a size limit that is too high for it, and then lowers the limit.
     macro_rules! a_lowered_limit_makes_room {
         ($log:ty, $kind:expr) => {{
-            let disk = Disk::new($kind);
-            let open = |bytes_max| {
-                let options = Options::new().retention(Retention::new().bytes_max(bytes_max));
-                <$log>::open(disk.log(), options).unwrap()
-            };
-            let log = open(16 << 20);
-            let e = (0..1000).find_map(|_| log.append(&[7; 50_000]).err());
-            let kind = e.map(|e| std::io::Error::from(e).kind());
-            assert_eq!(kind, Some(ErrorKind::StorageFull));
-            assert_eq!(log.lowest_offset(), Offset(0));
-            let next = log.next_offset();
-            log.close().unwrap();
+            // With a chosen segment size, the full log exceeds its new limit by less than a removal's usual slack.
+            let chosen = Options::new().segment_bytes_max(1 << 20);
+            for (options, lowered) in [(Options::new(), 2 << 20), (chosen, 5 << 19)] {
+                let disk = Disk::new($kind);
+                let open = |bytes_max| {
+                    let retention = Retention::new().bytes_max(bytes_max);
+                    <$log>::open(disk.log(), options.clone().retention(retention)).unwrap()
+                };
+                let log = open(16 << 20);
+                let e = (0..1000).find_map(|_| log.append(&[7; 50_000]).err());
+                let kind = e.map(|e| std::io::Error::from(e).kind());
+                assert_eq!(kind, Some(ErrorKind::StorageFull));
+                assert_eq!(log.lowest_offset(), Offset(0));
+                let next = log.next_offset();
+                log.close().unwrap();
 
-            let log = open(2 << 20);
-            assert_eq!(log.append(&[7; 50_000]).unwrap(), next);
-            assert!(log.scan(..).count() * 50_000 > 1 << 20);
-            for _ in 0..200 {
-                log.append(&[7; 50_000]).unwrap();
+                let log = open(lowered);
+                assert_eq!(log.append(&[7; 50_000]).unwrap(), next);
+                assert!(log.scan(..).count() * 50_000 > 1 << 20);
+                for _ in 0..200 {
+                    log.append(&[7; 50_000]).unwrap();
+                }
             }
         }};
     }

@@ -42,9 +42,13 @@ impl<B: Backend> Retainer<B> {
     /// a segment. The caller holds no lock.
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     pub(crate) fn shrink_to_limit(&self) -> bool {
+        let options = self.directory.options();
+        let Some(limit) = SizeLimit::of(&options.retention, options) else {
+            return false;
+        };
         let lowest = self.segments.list().lowest();
         // Ignore errors: the append reports the full disk, and an error that matters poisons the log.
-        let _ = self.make_room(0);
+        let _ = self.remove_beyond(limit, 0);
         self.segments.list().lowest() > lowest
     }
 
@@ -60,6 +64,12 @@ impl<B: Backend> Retainer<B> {
         if listed.is_ok_and(|bytes| bytes + leaving_bytes <= limit.crowded_bytes(options)) {
             return Ok(());
         }
+        self.remove_beyond(limit, incoming_bytes)
+    }
+
+    /// Removes segments that `limit` does not keep: all of them, or enough for the next segment or batch.
+    fn remove_beyond(&self, limit: SizeLimit, incoming_bytes: u64) -> Result<(), BoxedError> {
+        let options = self.directory.options();
         let removing = self.truncator.lock();
         // Sealing frees the preallocated space of full segments.
         self.commit.seal_to_fewer_than(1)?;
