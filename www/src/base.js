@@ -410,7 +410,7 @@ export class LogBase extends Closable {
 
   /**
    * Removes all records above this offset. For an undo, give `expectedNextOffset`, so that it fails if another tab has
-   * appended since. It also fails after another tab's truncation of which this tab has not yet heard.
+   * appended since. It also fails after a truncation or a change of leader of which this tab has not yet heard.
    *
    * @param {bigint | number} offset
    * @param {{ expectedNextOffset?: bigint | number }} [options]

@@ -218,7 +218,7 @@ class OwnCalls extends KnownOffsets {
     this.name = name;
     this.#log = log;
     this.#wasi = wasi;
-    this.offsets = log.offsets;
+    this.note(log.offsets);
     // Lift the listener limit: each `syncTo` adds a listener, and Node.js warns of a leak above ten.
     try {
       setMaxListeners(0, this.#connection.signal);

@@ -259,10 +259,10 @@ export class OpenLog {
   async truncateAfter(offset, expected, revision) {
     // After a truncation, appends may have restored the next offset with records that the caller has never seen.
     const { nextOffset } = this.#log;
-    const intactTo = this.#revisions.intactTo(revision, nextOffset) ?? nextOffset;
-    if (expected === nextOffset && intactTo < nextOffset) {
-      const message = `the log was truncated to offset ${intactTo} in the meantime, so nothing was changed; read it again`;
-      throw new ProglogError("Conflict", message, { expected, nextOffset });
+    const intactTo = this.#revisions.intactTo(revision, nextOffset);
+    if (expected === nextOffset && intactTo !== nextOffset) {
+      const reason = intactTo === undefined ? "the log's leader has changed" : `the log was truncated to offset ${intactTo}`;
+      throw new ProglogError("Conflict", `${reason} in the meantime, so nothing was changed; read it again`, { expected, nextOffset });
     }
     return this.#cut(() => this.#log.truncateAfter(offset, expected));
   }

@@ -83,6 +83,15 @@ export const CASES = {
     same(new TextDecoder().decode((await other.read(1))?.value), "another tab's");
   },
 
+  async "an undo can be the first call after opening"(open) {
+    const logs = await open();
+    await logs[0].appendBatch(["title", "mine"]);
+    for (const log of logs) await log.close();
+    const [log] = await open();
+    await log.truncateAfter(0, { expectedNextOffset: 2 });
+    same(await offsetsOf(log.scan()), [0]);
+  },
+
   async "a reverse scan from beyond the end fails"(open) {
     const [log] = await open();
     await log.append("title");
@@ -123,7 +132,7 @@ export async function runCase({ Log }, title, name, hasTabs) {
     await CASES[title]?.(async (options) => {
       const leader = await Log.open(name, options);
       logs.push(hasTabs ? await Log.open(name, options) : leader, leader);
-      return /** @type {[Log, Log]} */ (logs);
+      return /** @type {[Log, Log]} */ (logs.slice(-2));
     });
   } finally {
     for (const log of logs) await log.close();

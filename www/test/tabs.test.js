@@ -497,6 +497,20 @@ test("a sync succeeds after a change of leader if the records were kept, or remo
   assert.deepEqual(await outcomes(leader, "log.sync()", "log.close()"), ["done", "done"]);
 });
 
+test("an undo that a waking tab sends to a new leader spares the record that has replaced its own", async () => {
+  const [leader, wakes, other] = [await site.newPage(), await site.newPage(), await site.newPage()];
+  for (const page of [leader, wakes, other]) await open(page, "undone");
+  await run(wakes, '{ await log.appendBatch(["title", "mine"]); document.dispatchEvent(new Event("freeze")); }');
+  await run(leader, "log.close()");
+  // The sync waits for the next leader. A truncation would fail if it went to the old one.
+  await run(other, '{ await log.sync(); await log.truncateAfter(0); await log.append("theirs"); }');
+  const undo = "log.truncateAfter(0, { expectedNextOffset: 2 })";
+  assert.deepEqual(await outcomes(wakes, `(document.dispatchEvent(new Event("resume")), ${undo})`), ["Conflict"]);
+  assert.deepEqual(await values(wakes), ["title", "theirs"]);
+  assert.deepEqual(await outcomes(wakes, undo), ["done"]);
+  assert.deepEqual(await values(other), ["title"]);
+});
+
 test("a sync fails if the leader has dropped buffered records after a failed write", IN_CHROMIUM, async () => {
   const [first, second] = [await site.newPage(), await site.newPage()];
   await open(first, "dropped");
