@@ -90,7 +90,8 @@ import { SHIP_OPTIONS, ship } from "./ship.js";
  * @property {string} name the log's name
  * @property {Role} role
  * @property {Offsets} offsets as of the last answer; a new object whenever they have changed
- * @property {bigint[]} ends one entry per truncation: the log's next offset after it
+ * @property {(bigint | undefined)[]} ends one entry per truncation: the log's next offset after it, or undefined if
+ *   this tab may have missed one
  * @property {number | undefined} revision changes whenever records may have been removed
  * @property {boolean} isShared whether appends may have to be sent again, and therefore need a producer
  * @property {AbortSignal} connection aborted when another tab has to take over the tasks that this tab does for all

@@ -1,7 +1,9 @@
 // Follows a log for a subscription or a consumer: reads batches, drops them after a removal, and waits at the end.
 
+import { max, min } from "./bigint.js";
 import { checkOffset, checkOptions, checkSignal, invalid } from "./check.js";
 import { ProglogError } from "./error.js";
+import { LastRecord } from "./last_record.js";
 import { parsePosition } from "./position.js";
 import { NO_RECORDS, ReadAhead } from "./read_ahead.js";
 
@@ -118,7 +120,8 @@ export class Reader {
 }
 
 /**
- * Implements `Log.subscribe`. It learns of truncations from the offsets that this tab has seen.
+ * Implements `Log.subscribe`. It learns of truncations from the offsets that this tab has seen. After one that the tab
+ * has missed, it goes back to its start, which skips nothing.
  *
  * @param {Connection} log
  * @param {import("./base.js").SubscribeOptions} options
@@ -137,6 +140,8 @@ export async function* subscribe(log, options) {
   let isAtLowest = given === undefined;
   // The caller has the records below this offset: those that were yielded, or that precede its own start.
   let heldTo = from ?? 0n;
+  let start = 0n;
+  const last = new LastRecord(calls);
   const isTrimmed = () => isAtLowest && reader.next < calls.offsets.lowestOffset;
   /** @type {Reader} */
   const reader = new Reader(log, options, {
@@ -147,20 +152,25 @@ export async function* subscribe(log, options) {
         if (given === "end") await call("look");
         if (position) isIntact = await call("checkPosition", position.offset, position.checksum);
         reader.next = given === "end" ? calls.offsets.nextOffset : (from ?? calls.offsets.lowestOffset);
+        if (!position) start = reader.next;
       }
       const passed = reader.next;
-      if (!isIntact) reader.next = calls.offsets.lowestOffset;
-      // Rewind after a truncation, because new records reuse offsets that this subscription may have passed.
-      for (const end of ends.slice(seen ?? ends.length)) if (reader.next > end) reader.next = end;
+      const unseen = ends.slice(seen ?? ends.length);
       seen = ends.length;
+      if (!isIntact || (await last.isReplaced(call))) reader.next = max(start, calls.offsets.lowestOffset);
+      // Rewind after a truncation, because new records reuse offsets that this subscription may have passed.
+      for (const end of unseen) reader.next = min(reader.next, end ?? passed);
+      start = min(start, reader.next);
+      if (reader.next < passed) await last.rewind(call, reader.next);
       if (reader.next < (options.onTruncate ? passed : heldTo)) return () => reader.reportTruncation("subscribe again");
       if (isTrimmed()) reader.next = calls.offsets.lowestOffset;
       return undefined;
     },
     isOvertaken: () => ends.length !== seen || isTrimmed(),
-    note() {
+    note(record) {
       isAtLowest = false;
       heldTo = reader.next;
+      last.note(record);
     },
   });
   for (let record; (record = reader.take() ?? (await reader.read(true))); ) yield record;

@@ -4,6 +4,7 @@ import { decodeFrames } from "../frame.js";
 import { max, min } from "./bigint.js";
 import { checkNumber, checkOffset, checkOptions, invalid } from "./check.js";
 import { ProglogError } from "./error.js";
+import { LastRecord } from "./last_record.js";
 import { NO_RECORDS, ReadAhead, SCANNED_BYTES } from "./read_ahead.js";
 
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
@@ -23,6 +24,10 @@ function rangeOf(options) {
   return { from: from === undefined ? undefined : checkOffset(from), to: to === undefined ? undefined : checkOffset(to), limit };
 }
 
+function replaced() {
+  return new ProglogError("OffsetOutOfRange", "the log was truncated during the scan, which removed records that it had yielded; scan again");
+}
+
 /**
  * @param {Connection} log
  * @param {import("./base.js").ScanOptions} options
@@ -38,10 +43,11 @@ export async function* scanForward({ calls, queue, isClosed }, options) {
   const { ends } = calls;
   let seen = ends.length;
   let yieldedTo = 0n;
+  const last = new LastRecord(calls);
   /** The lowest truncation that has removed yielded records. @type {bigint | undefined} */
   let cut;
   const checkNotReplaced = () => {
-    for (const end of ends.slice(seen)) if (end < (cut ?? yieldedTo)) cut = end;
+    for (const end of ends.slice(seen)) if (end !== undefined && end < (cut ?? yieldedTo)) cut = end;
     seen = ends.length;
     if (cut === undefined || cut >= calls.offsets.nextOffset) return;
     throw new ProglogError("OffsetOutOfRange", `the log was truncated to offset ${cut} before record ${next} was read; continue from ${cut}`);
@@ -52,14 +58,18 @@ export async function* scanForward({ calls, queue, isClosed }, options) {
       const at = next;
       const isOvertaken = () => adapts && (at < calls.offsets.lowestOffset || at > calls.offsets.nextOffset);
       const records = isOvertaken() ? NO_RECORDS : await ahead.read(call, at, isStale, isOvertaken);
+      const { isInDoubt } = last;
+      if ((await last.isReplaced(call)) && at < calls.offsets.nextOffset) throw replaced();
       checkNotReplaced();
-      return { records, revision: calls.revision };
+      // More may have been removed while the last record was compared, so read again.
+      return { records: isInDoubt ? undefined : records, revision: calls.revision };
     });
     if (!records) continue;
     let record = records.next();
     if (!record) return;
     for (; record; record = records.next()) {
       if (to !== undefined && record.offset >= to) return;
+      last.note(record);
       yield record;
       if (--left === 0) return;
       yieldedTo = next = record.offset + 1n;
@@ -89,8 +99,10 @@ export async function* scanBackward({ calls, queue }, options) {
   /** The records from this offset on were yielded. */
   let end = min(to ?? calls.offsets.nextOffset, calls.offsets.nextOffset);
   /** The offset after the records that are still as they were when the scan began. */
-  const intactTo = () => ends.slice(seen).reduce(min, end);
+  const intactTo = () => ends.slice(seen).filter((it) => it !== undefined).reduce(min, end);
+  const last = new LastRecord(calls);
   for (let [yielded, window] = [0, BigInt(Math.min(limit, WINDOW_OFFSETS))]; yielded < limit; ) {
+    while (last.isInDoubt) if (await queue.read((call) => last.isReplaced(call))) throw replaced();
     const { lowestOffset, nextOffset } = calls.offsets;
     const cut = intactTo();
     if (cut < end && cut < nextOffset && yielded > 0) {
@@ -121,6 +133,7 @@ export async function* scanBackward({ calls, queue }, options) {
     }
     const within = records.filter(({ offset }) => offset < below);
     for (const record of within.reverse()) {
+      last.note(record);
       yield record;
       end = record.offset;
       if (++yielded === limit || revision !== calls.revision) break;

@@ -440,13 +440,13 @@ export class Tab extends KnownOffsets {
       this.#live();
       this.#hello();
     } else if (said.leads) {
-      this.note(said.offsets);
+      this.note(said.offsets, true);
       this.#follow(said.leads, said.offsets);
     } else if (said.news) {
       this.listener?.hear(said.news);
     } else {
       this.#handed = said.handed ?? this.#handed;
-      this.note(said.offsets);
+      this.note(said.offsets, !this.#leader);
       if (this.#isOwn && this.#leader) this.unsynced.note(this.#leader, said.offsets);
       this.#answered(said);
     }
@@ -499,7 +499,7 @@ export class Tab extends KnownOffsets {
     if (this.#isOwn) return;
     // Leaders of a log report `reopenings` since 0.7.0. replica/client.js checks a hub.
     if (said.welcome && !this.#opening.isHub && said.offsets?.reopenings === undefined) return this.end(tooOld());
-    this.note(said.offsets);
+    this.note(said.offsets, said.leader !== this.#leader);
     if (said.welcome) {
       this.isShared = true;
       this.#follow(said.leader, said.offsets);

@@ -511,6 +511,75 @@ test("an undo that a waking tab sends to a new leader spares the record that has
   assert.deepEqual(await values(other), ["title"]);
 });
 
+/** Keeps the page's global `view` up to date, and lists the offsets of `onTruncate` in `cuts`. @param {Page} page @param {number} from */
+const keepView = (page, from) =>
+  run(page, `{
+    Object.assign(globalThis, { view: [], cuts: [] });
+    const onTruncate = (next) => { cuts.push(Number(next)); view.length = Number(next); };
+    (async () => { for await (const it of log.subscribe({ from: ${from}, onTruncate })) view[it.offset] = new TextDecoder().decode(it.value); })().catch(() => {});
+  }`);
+/** Waits until the view ends with a value. Returns its values, and the cuts. @param {Page} page @param {string} last */
+const viewUpTo = (page, last) =>
+  run(page, `{ while (view.at(-1) !== "${last}") await new Promise((resolve) => setTimeout(resolve, 10)); return [Object.values(view), cuts]; }`);
+
+const MISSED = [
+  { title: "a replaced record", change: 'log.truncateAfter(2), log.append("x")', view: ["b", "c", "x", "end"], cuts: [1] },
+  { title: "a replaced record in a shorter log", change: 'log.truncateAfter(1), log.append("x")', end: "x", view: ["b", "x"], cuts: [1] },
+  { title: "a truncation below its start", change: "log.reset()", view: ["end"], cuts: [0] },
+  { title: "the redaction of its last record", change: "log.redact(3)", view: ["b", "c", "d", "end"], cuts: [] },
+  { title: "the removal of old records", change: "log.truncateBefore(4)", view: ["b", "c", "d", "end"], cuts: [] },
+  { title: "only appends", change: 'log.append("x")', view: ["b", "c", "d", "x", "end"], cuts: [] },
+];
+for (const isReplaced of [false, true]) {
+  test(`a subscription that wakes under ${isReplaced ? "another" : "the same"} leader reports a missed truncation, and no other change`, { timeout: 120_000 }, async () => {
+    const [leader, wakes, other] = [await site.newPage(), await site.newPage(), await site.newPage()];
+    for (const { title, change, end, view, cuts } of MISSED) {
+      for (const page of [leader, wakes, other]) await open(page, `${title} ${isReplaced}`);
+      await run(leader, 'void (await log.appendBatch(["a", "b", "c", "d"]))');
+      await keepView(wakes, 1);
+      await viewUpTo(wakes, "d");
+      await run(wakes, 'document.dispatchEvent(new Event("freeze"))');
+      if (isReplaced) await run(leader, "log.close()");
+      await run(other, `{ await log.sync(); await Promise.all([${change}]); }`);
+      await run(wakes, 'document.dispatchEvent(new Event("resume"))');
+      if (!end) await run(wakes, '{ await log.sync(); await log.append("end"); }');
+      assert.deepEqual(await viewUpTo(wakes, end ?? "end"), [view, cuts], title);
+      for (const page of [leader, wakes, other]) await run(page, "log.close()");
+    }
+  });
+}
+
+test("after a truncation that it has reported, a subscription reports no change of leader, but a missed truncation", { timeout: 60_000 }, async () => {
+  const [leader, wakes, other] = [await site.newPage(), await site.newPage(), await site.newPage()];
+  for (const page of [leader, wakes, other]) await open(page, "truncated twice");
+  await run(leader, 'void (await log.appendBatch(["a", "b", "c"]))');
+  await keepView(wakes, 0);
+  await viewUpTo(wakes, "c");
+  await run(leader, "log.truncateAfter(1)");
+  await viewUpTo(wakes, "b");
+  await run(leader, "log.close()");
+  await run(wakes, '{ await log.sync(); await log.sync(); document.dispatchEvent(new Event("freeze")); }');
+  await run(other, '{ await log.sync(); await log.truncateAfter(0); await log.appendBatch(["x", "y"]); }');
+  await run(wakes, 'document.dispatchEvent(new Event("resume"))');
+  assert.deepEqual(await viewUpTo(wakes, "y"), [["a", "x", "y"], [2, 0]]);
+});
+
+test("a scan that wakes fails if its records were replaced, and continues otherwise", async () => {
+  const [leader, wakes] = [await site.newPage(), await site.newPage()];
+  const changes = { "log.truncateAfter(0)": "OffsetOutOfRange", "log.truncateBefore(0)": "done" };
+  for (const reverse of [false, true]) {
+    for (const [change, outcome] of Object.entries(changes)) {
+      for (const page of [leader, wakes]) await open(page, `scanned ${reverse} ${change}`);
+      await run(leader, 'void (await log.appendBatch(["a", "b", "c", "d"]))');
+      await run(wakes, `{ globalThis.scan = log.scan({ reverse: ${reverse} }); await scan.next(); await scan.next(); document.dispatchEvent(new Event("freeze")); }`);
+      await run(leader, `{ await ${change}; await log.appendBatch(["x", "y", "z"]); await log.redact(log.nextOffset - 1n); await log.append("end"); }`);
+      await run(wakes, '{ document.dispatchEvent(new Event("resume")); await log.sync(); }');
+      assert.deepEqual(await outcomes(wakes, "Array.fromAsync(scan)"), [outcome], `${change}, reverse: ${reverse}`);
+      for (const page of [wakes, leader]) await run(page, "log.close()");
+    }
+  }
+});
+
 test("a sync fails if the leader has dropped buffered records after a failed write", IN_CHROMIUM, async () => {
   const [first, second] = [await site.newPage(), await site.newPage()];
   await open(first, "dropped");
