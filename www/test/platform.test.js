@@ -4,7 +4,7 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { setMaxListeners } from "node:events";
-import { cpSync, mkdirSync, readFileSync, readdirSync, writeFileSync } from "node:fs";
+import { cpSync, mkdirSync, readFileSync, readdirSync, renameSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { after, test } from "node:test";
 
@@ -39,6 +39,31 @@ test("the protocol's suite passes", (t) => passSuiteAlone(t, [], new Scratch()))
 test("the server knows how much space its disk has", async (t) => {
   const server = await serve(t, "full", ["--disk-reserve", "1000000G"]);
   await assert.rejects(ask(server, "PUT stream/a", 1), /507/);
+});
+
+test("a cursor outlasts a restart, but not a copy that reuses the original's inodes", async (t) => {
+  let cursor = "";
+  const isReset = async () => {
+    const server = await serve(t, "copied");
+    await ask(server, "PUT stream/a");
+    const page = await ask(server, `GET changes${cursor && `?since=${cursor}`}`);
+    cursor = encodeURIComponent(page.cursor);
+    assert.equal(await server.interrupt(), 0);
+    return page.reset;
+  };
+  await isReset();
+  assert.equal(await isReset(), false);
+  // ext4 gives a new file the lowest free inode, so create files until one has that of the deleted seal.
+  const seal = "copied/expired.json";
+  const [content, { ino }] = [readFileSync(seal), statSync(seal)];
+  rmSync(seal);
+  writeFileSync(seal, content);
+  for (let n = 0; statSync(seal).ino !== ino; n++) {
+    if (n === 1000) return t.skip("this file system does not reuse inodes");
+    renameSync(seal, `filler-${n}`);
+    writeFileSync(seal, content);
+  }
+  assert.equal(await isReset(), true);
 });
 
 for (const engine of ["wasm", "native"]) {

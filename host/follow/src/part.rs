@@ -8,6 +8,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use proglog_server::created;
+
 use crate::{
     coded::recognize,
     name::{self, Rotation},
@@ -53,7 +55,7 @@ impl Part {
                 identity: identity(&found),
                 bytes: found.len(),
                 modified_ns: nanoseconds(found.modified()?),
-                created_ns: system::created(path, &found).map_or(0, nanoseconds),
+                created_ns: created(path, &found).map_or(0, nanoseconds),
                 changed_ns: changed_ns(&found),
                 rotation: None,
             })),

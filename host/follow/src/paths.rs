@@ -6,12 +6,11 @@ use std::{
 };
 
 use proglog::format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name};
-use proglog_server::metadata::is_metadata_name;
+use proglog_server::{created, metadata::is_metadata_name};
 
 use crate::{
     name::hash,
     part::{identity, nanoseconds},
-    system::created,
 };
 
 /// Returns an id of the directory of `path` that survives renames: a hash of its inode and creation time. Returns 0 if

@@ -1,13 +1,9 @@
 //! Platform-specific code, apart from the watcher. Outside Unix, files cannot be followed.
 #![cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 
+use std::fs::{DirEntry, File, Metadata};
 #[cfg(unix)]
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
-use std::{
-    fs::{DirEntry, File, Metadata},
-    path::Path,
-    time::SystemTime,
-};
 
 /// A device number and an inode number.
 pub type Identity = (u64, u64);
@@ -30,25 +26,6 @@ pub fn identity(found: &Metadata) -> Identity {
             found.len(),
         )
     }
-}
-
-/// Returns when the file at `path`, whose metadata is `found`, was created. `None` if the file system does not record that.
-pub(crate) fn created(path: &Path, found: &Metadata) -> Option<SystemTime> {
-    let created = found.created().ok();
-    // With musl, the standard library does not ask the kernel.
-    #[cfg(target_os = "linux")]
-    let created = created.or_else(|| created_by_kernel(path, found));
-    created
-}
-
-#[cfg(target_os = "linux")]
-fn created_by_kernel(path: &Path, found: &Metadata) -> Option<SystemTime> {
-    use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
-    let wanted = StatxFlags::BTIME | StatxFlags::INO;
-    let file = statx(CWD, path, AtFlags::empty(), wanted).ok()?;
-    let is_known = file.stx_mask & StatxFlags::BTIME.bits() != 0 && file.stx_ino == found.ino();
-    let seconds = file.stx_btime.tv_sec.try_into().ok().filter(|_| is_known)?;
-    SystemTime::UNIX_EPOCH.checked_add(std::time::Duration::new(seconds, file.stx_btime.tv_nsec))
 }
 
 pub(crate) fn inode(entry: &DirEntry) -> u64 {
@@ -99,17 +76,4 @@ pub(crate) fn host_name() -> String {
 #[cfg(not(unix))]
 pub(crate) fn host_name() -> String {
     std::env::var("COMPUTERNAME").unwrap_or_default()
-}
-
-#[cfg(all(test, target_os = "linux", target_env = "gnu"))]
-mod tests {
-    #[test]
-    fn a_static_binary_gets_the_same_creation_time() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let found = file.path().metadata().unwrap();
-        assert_eq!(
-            super::created_by_kernel(file.path(), &found),
-            found.created().ok()
-        );
-    }
 }

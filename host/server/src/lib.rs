@@ -32,6 +32,7 @@ pub use self::{
     metrics::count_dropped_lines,
     storage::home::{EngineKind, Home, open, open_telling},
     streams::{StreamLimits, Streams, segment_bytes_for},
+    system::created,
     tools::{
         backup::{
             restore::{

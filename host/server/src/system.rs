@@ -12,6 +12,7 @@ use std::{
     fs::{self, File, Metadata},
     io,
     path::Path,
+    time::SystemTime,
 };
 
 /// The device and inode numbers of a directory.
@@ -83,6 +84,25 @@ pub(crate) fn inode_of(file: &Metadata) -> Option<(Identity, u64)> {
     None
 }
 
+/// Returns when the file at `path`, whose metadata is `found`, was created. `None` if the file system does not record that.
+pub fn created(path: &Path, found: &Metadata) -> Option<SystemTime> {
+    let created = found.created().ok();
+    // With musl, the standard library does not ask the kernel.
+    #[cfg(target_os = "linux")]
+    let created = created.or_else(|| created_by_kernel(path, found));
+    created
+}
+
+#[cfg(target_os = "linux")]
+fn created_by_kernel(path: &Path, found: &Metadata) -> Option<SystemTime> {
+    use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+    let wanted = StatxFlags::BTIME | StatxFlags::INO;
+    let file = statx(CWD, path, AtFlags::empty(), wanted).ok()?;
+    let is_known = file.stx_mask & StatxFlags::BTIME.bits() != 0 && file.stx_ino == found.ino();
+    let seconds = file.stx_btime.tv_sec.try_into().ok().filter(|_| is_known)?;
+    SystemTime::UNIX_EPOCH.checked_add(std::time::Duration::new(seconds, file.stx_btime.tv_nsec))
+}
+
 /// Returns a file's length without its holes.
 pub(crate) fn used_bytes(file: &Metadata) -> u64 {
     #[cfg(unix)]
@@ -141,4 +161,17 @@ pub(crate) fn is_root() -> bool {
 /// Returns whether a part of a path can name a drive.
 pub(crate) fn has_drive(name: &std::ffi::OsStr) -> bool {
     cfg!(windows) && name.as_encoded_bytes().contains(&b':')
+}
+
+#[cfg(all(test, target_os = "linux", target_env = "gnu"))]
+mod tests {
+    #[test]
+    fn a_static_binary_gets_the_same_creation_time() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let found = file.path().metadata().unwrap();
+        assert_eq!(
+            super::created_by_kernel(file.path(), &found),
+            found.created().ok()
+        );
+    }
 }

@@ -25,7 +25,7 @@ pub(crate) use crate::system::{Identity, SyncAll};
 use crate::{
     Engine, EngineKind, Mode, Result, hash,
     storage::{files::remove_lone_marker, foreign},
-    system::{file_system_sync, inode_of, open_to_change},
+    system::{created, file_system_sync, inode_of, open_to_change},
 };
 
 /// Holds a directory lock or ownership of a journal until it is dropped.
@@ -75,7 +75,7 @@ pub(crate) trait Disk: Send + Sync {
     fn has_more_than(&self, path: &Path, count: usize) -> bool;
     /// Returns a hash of the names, sizes and modification times of those files in a directory that count.
     fn stamp(&self, path: &Path, counts: fn(&str) -> bool) -> io::Result<u64>;
-    /// Returns when a file was created, or else its inode. Unlike the modification time, neither survives a copy.
+    /// Returns when a file was created, or else its inode. A copy gets another time, but may reuse the inode.
     fn birth(&self, file: &Path) -> u64;
     /// Creates or overwrites a file, and syncs its content.
     fn write(&self, file: &Path, content: &[u8]) -> io::Result<()>;
@@ -232,8 +232,8 @@ impl Disk for FileSystem {
     }
 
     fn birth(&self, file: &Path) -> u64 {
-        let created = fs::metadata(file).and_then(|it| it.created());
-        created.map_or_else(|_| self.identity(file).map_or(0, |it| it.1), nanoseconds)
+        let created = fs::metadata(file).ok().and_then(|it| created(file, &it));
+        created.map_or_else(|| self.identity(file).map_or(0, |it| it.1), nanoseconds)
     }
 
     fn write(&self, file: &Path, content: &[u8]) -> io::Result<()> {
