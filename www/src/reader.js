@@ -121,7 +121,7 @@ export class Reader {
 
 /**
  * Implements `Log.subscribe`. It learns of truncations from the offsets that this tab has seen. After one that the tab
- * has missed, it goes back to its start, which skips nothing.
+ * has missed, it goes back to its start, or to the lowest offset if that start is a position or was truncated too.
  *
  * @param {Connection} log
  * @param {import("./base.js").SubscribeOptions} options
@@ -152,12 +152,13 @@ export async function* subscribe(log, options) {
         if (given === "end") await call("look");
         if (position) isIntact = await call("checkPosition", position.offset, position.checksum);
         reader.next = given === "end" ? calls.offsets.nextOffset : (from ?? calls.offsets.lowestOffset);
-        if (!position) start = reader.next;
+        if (position) last.notePosition(position);
+        else if (!isAtLowest) start = reader.next;
       }
       const passed = reader.next;
       const unseen = ends.slice(seen ?? ends.length);
       seen = ends.length;
-      if (!isIntact || (await last.isReplaced(call))) reader.next = max(start, calls.offsets.lowestOffset);
+      if (!isIntact || (await last.isReplaced(call))) reader.next = max(last.offset < start ? 0n : start, calls.offsets.lowestOffset);
       // Rewind after a truncation, because new records reuse offsets that this subscription may have passed.
       for (const end of unseen) reader.next = min(reader.next, end ?? passed);
       start = min(start, reader.next);

@@ -59,7 +59,7 @@ export async function* scanForward({ calls, queue, isClosed }, options) {
       const isOvertaken = () => adapts && (at < calls.offsets.lowestOffset || at > calls.offsets.nextOffset);
       const records = isOvertaken() ? NO_RECORDS : await ahead.read(call, at, isStale, isOvertaken);
       const { isInDoubt } = last;
-      if ((await last.isReplaced(call)) && at < calls.offsets.nextOffset) throw replaced();
+      if (await last.isReplaced(call)) throw replaced();
       checkNotReplaced();
       // More may have been removed while the last record was compared, so read again.
       return { records: isInDoubt ? undefined : records, revision: calls.revision };

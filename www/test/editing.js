@@ -92,6 +92,19 @@ export const CASES = {
     same(await offsetsOf(log.scan()), [0]);
   },
 
+  async "a subscription reports a truncation before it finds its log closed"(open) {
+    const [log] = await open();
+    await log.appendBatch(values(2));
+    /** @type {bigint[]} */
+    const cuts = [];
+    const records = log.subscribe({ onTruncate: (next) => cuts.push(next) });
+    await records.next();
+    await records.next();
+    await log.truncateAfter(0);
+    await log.close();
+    same([await kindOf(records.next()), cuts], ["Closed", [1]]);
+  },
+
   async "a reverse scan from beyond the end fails"(open) {
     const [log] = await open();
     await log.append("title");

@@ -564,6 +564,37 @@ test("after a truncation that it has reported, a subscription reports no change 
   assert.deepEqual(await viewUpTo(wakes, "y"), [["a", "x", "y"], [2, 0]]);
 });
 
+test("a subscription that has yielded nothing since its position reports a missed truncation", async () => {
+  const [leader, wakes] = [await site.newPage(), await site.newPage()];
+  for (const page of [leader, wakes]) await open(page, "resumed");
+  await run(leader, 'void (await log.appendBatch(["a", "b"]))');
+  await run(wakes, "{ globalThis.next = log.subscribe({ from: proglog.positionAfter(await log.read(1)) }).next(); next.catch(() => {}); await log.sync(); }");
+  const away = async (/** @type {string} */ change) => {
+    await run(wakes, 'document.dispatchEvent(new Event("freeze"))');
+    await run(leader, `{ ${change} }`);
+    await run(wakes, '{ document.dispatchEvent(new Event("resume")); await log.sync(); await log.sync(); }');
+    return outcomes(wakes, "Promise.race([next, log.sync()])");
+  };
+  assert.deepEqual(await away("await log.redact(0);"), ["done"]);
+  assert.deepEqual(await away('await log.truncateAfter(0); await log.appendBatch(["x", "y"]);'), ["OffsetOutOfRange"]);
+});
+
+test("a truncation that the tab has noticed is exact, even if the leader changes before a reader continues", async () => {
+  const [leader, follower] = [await site.newPage(), await site.newPage()];
+  for (const page of [leader, follower]) await open(page, "noticed");
+  await run(follower, `{
+    await log.appendBatch(["a", "b", "c"]);
+    globalThis.cuts = [];
+    globalThis.records = log.subscribe({ onTruncate: (next) => cuts.push(Number(next)) });
+    globalThis.newest = log.scan({ reverse: true });
+    for (const it of [records, records, records, newest]) await it.next();
+    await log.truncateAfter(1);
+  }`);
+  await run(leader, "log.close()");
+  assert.deepEqual(await run(follower, "(await log.sync(), Array.fromAsync(newest, (it) => Number(it.offset)))"), [1, 0]);
+  assert.deepEqual(await run(follower, '(await log.append("x"), [Number((await records.next()).value.offset), cuts])'), [2, [2]]);
+});
+
 test("a scan that wakes fails if its records were replaced, and continues otherwise", async () => {
   const [leader, wakes] = [await site.newPage(), await site.newPage()];
   const changes = { "log.truncateAfter(0)": "OffsetOutOfRange", "log.truncateBefore(0)": "done" };
