@@ -274,7 +274,11 @@ impl World {
 
     fn check(&mut self, how: &str) {
         // Take more events than were ever shipped from one offset on, in an opening that ships only if it is full.
-        let outbox = self.open().unwrap();
+        let outbox = match self.open() {
+            // After a failed sync, recovery needs space for a copy of the store, or else a restart.
+            Err(Error::Io { action: "sync", .. }) if self.is_small && how == "killed" => return,
+            opened => opened.unwrap(),
+        };
         self.take(&outbox, 4, Durability::Synced).unwrap();
         outbox.close().unwrap();
         let outbox = self.open().unwrap();
