@@ -75,6 +75,33 @@ fn shipping_keeps_what_another_consumer_has_not_committed() -> Result<()> {
 }
 
 #[test]
+fn a_queue_keeps_what_a_failed_commit_has_passed_even_after_reopening_on_a_full_disk() -> Result<()>
+{
+    let mut unconfirmed = 0;
+    for (in_commit, in_opening) in (0..4).flat_map(|it| (0..30).map(move |other| (it, other))) {
+        let (disk, log) = log_of(5, queue())?;
+        let mut consumer = log.consumer("a")?;
+        disk.fail(disk.operations() + in_commit, Fault::Full);
+        let has_failed = commit_after(&mut consumer, 5).is_err();
+        let disk = disk.killed();
+        disk.fail(disk.operations() + in_opening, Fault::Full);
+        let Ok(log) = Log::open_on(disk.clone(), queue()) else {
+            continue;
+        };
+        let _stopped = log.enforce_retention();
+        let was_passed = has_failed && listed(&log)? == "a 5";
+        for seed in 0..4 {
+            let log = Log::open_on(disk.power_cut(seed), options())?;
+            let offset = log.consumers()?[0].offset;
+            assert!(log.lowest_offset() <= offset, "{in_commit}, {in_opening}");
+            unconfirmed += u32::from(was_passed && offset == Offset(0));
+        }
+    }
+    assert!(unconfirmed > 0, "no power cut has taken a commit");
+    Ok(())
+}
+
+#[test]
 fn a_queue_keeps_what_was_not_shipped_until_the_outbox_is_removed() -> Result<()> {
     let (disk, log) = log_of(1, queue())?;
     ship(&log)?;

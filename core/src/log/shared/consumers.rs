@@ -82,6 +82,7 @@ impl<B: Backend> Consumers<B> {
         {
             let is_used = entry.cursor.is_allocated() || !entry.name.is_empty();
             entry.writes_due = entry.writes_due.max(is_used.into());
+            entry.cursor.distrust();
         }
         match self.store() {
             // The log must open on a full disk.

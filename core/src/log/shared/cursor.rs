@@ -54,6 +54,11 @@ impl Cursor {
         self.writes >= 2
     }
 
+    /// Counts no record as consumed until the next write is confirmed.
+    pub(crate) fn distrust(&mut self) {
+        self.stored = Offset(0);
+    }
+
     /// Records that the slot of `written`, an earlier copy of this cursor, is durable.
     pub(crate) fn confirm(&mut self, written: Self) {
         (self.stored, self.writes) = (written.offset, written.writes + 1);
