@@ -12,6 +12,7 @@ use crate::{
 
 on_both_engines!(
     a_segment_that_vanishes_with_its_index_shows_after_a_kill,
+    an_empty_index_after_the_last_store_is_no_loss,
     a_missing_file_costs_one_stream,
     an_empty_file_costs_one_stream,
     an_unreadable_file_costs_one_stream,
@@ -232,6 +233,22 @@ impl Site {
             json!((count > 0).then_some(["streams_lost"]))
         );
     }
+}
+
+/// A power cut can keep the index of a new segment, and take its store.
+fn an_empty_index_after_the_last_store_is_no_loss(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("a", &[], "[1,2]");
+    site.end(Signal::TERM);
+    fs::write(site.file("a", "2.index"), b"").unwrap();
+    let (code, said) = site.run("verify", &[&site.dir]);
+    assert_eq!(code, 0, "{said}");
+    site.start();
+    site.assert_losses(0);
+    assert_eq!(
+        (site.append("a", "3"), site.read("a")),
+        (204, "[1,2,3]".into())
+    );
 }
 
 fn vanished_streams_show_until_they_are_back_or_given_up(engine: &str) {

@@ -61,6 +61,13 @@ pub(crate) fn lone_indexes(
     })
 }
 
+/// Returns whether a segment's index has bytes. It has before any of the segment's records is promised, and a power cut
+/// can leave an empty one without its store.
+pub(crate) fn has_entries(disk: &dyn Disk, path: &Path, base: Offset) -> bool {
+    let index = path.join(format!("{base}{INDEX}"));
+    disk.read_start(&index, 1).is_ok_and(|it| !it.is_empty())
+}
+
 /// The removed directories of each stream that was removed or replaced on purpose.
 pub(crate) type Removals = HashMap<StreamId, RemovedDirectories>;
 
@@ -163,12 +170,10 @@ pub(crate) fn lost_store(disk: &dyn Disk, home: &Home, names: &[String]) -> Opti
     let base = lone_indexes(disk, path, names)
         .max()
         .filter(|&it| it > store)?;
-    let index = path.join(format!("{base}{INDEX}"));
-    let has_entries = disk.read_start(&index, 1).is_ok_and(|it| !it.is_empty());
     let message = format!(
         "{home} has {base}{INDEX} but no {base}{STORE}, so its last records are missing; {ADVICE}"
     );
-    has_entries.then(|| Error::new(ErrorKind::Corrupt, message))
+    has_entries(disk, path, base).then(|| Error::new(ErrorKind::Corrupt, message))
 }
 
 /// Returns the damage if a stream's directory cannot be listed, or lacks its last store.

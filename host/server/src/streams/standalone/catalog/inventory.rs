@@ -91,8 +91,15 @@ impl Inventory {
             repairs == self.repairs || !names.iter().any(|it| it.starts_with(&copy))
         };
         let was_lost = |part| self.lost & part != 0;
+        let stores = u32::try_from(names.iter().filter(|it| is_store(it)).count()).ok()?;
+        let was_never_used = |base| {
+            stores >= self.stores
+                && Some(base) > lost::last_base(&names, lost::STORE)
+                && !lost::has_entries(disk, path, base)
+        };
         // A removal takes the index too, unless it is interrupted.
-        let lone_index = lost::lone_indexes(disk, path, &names).max();
+        let lone_indexes = lost::lone_indexes(disk, path, &names);
+        let lone_index = lone_indexes.filter(|&it| !was_never_used(it)).max();
         let missing = self.first.and_then(|base| {
             let is_gone = was_lost(SEGMENT) && !has(&format!("{base}{}", lost::STORE));
             is_gone
@@ -102,7 +109,7 @@ impl Inventory {
         let mut now = Self {
             first: missing.or((lone_index < Some(first)).then_some(first)),
             lost: self.lost & COVERED | missing.map_or(0, |_| SEGMENT),
-            stores: u32::try_from(names.iter().filter(|it| is_store(it)).count()).ok()?,
+            stores,
             repairs,
             ..self.emptied()
         };
