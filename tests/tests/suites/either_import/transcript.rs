@@ -255,10 +255,16 @@ fn call(log: &Log, options: &Options, rng: &mut Rng) -> String {
             log.enforce_retention_with(&retention, None),
         ),
         57 => describe("reserve", log.reserve(rng.u64(..5000))),
-        58 => describe(
-            "verify",
-            log.verify().map(|it| Vec::from_iter(it.damage().cloned())),
-        ),
+        58 => {
+            // The reason may differ: a damaged length can end within space that only one engine has preallocated.
+            let places = log.verify().map(|report| {
+                Vec::from_iter(report.damage().map(|it| {
+                    let offsets = it.first..=it.last;
+                    (it.segment, offsets, it.position, it.bytes, it.bytes_only)
+                }))
+            });
+            describe("verify", places)
+        }
         59 => describe("consumer", log.consumer(name)),
         60 => describe("consumers", log.consumers()),
         61 => describe("remove_consumer", log.remove_consumer(name)),
