@@ -102,6 +102,49 @@ fn a_queue_keeps_what_a_failed_commit_has_passed_even_after_reopening_on_a_full_
 }
 
 #[test]
+fn a_queue_keeps_what_a_failed_shipment_has_passed_even_after_reopening_on_a_full_disk()
+-> Result<()> {
+    let mut unconfirmed = 0;
+    for (in_shipment, in_opening) in (0..12).flat_map(|it| (0..30).map(move |other| (it, other))) {
+        let (disk, log) = log_of(1, queue())?;
+        ship(&log)?;
+        (0..4).try_for_each(|_| log.append("event").map(drop))?;
+        disk.fail(disk.operations() + in_shipment, Fault::Full);
+        let _stopped = ship(&log);
+        let disk = disk.killed();
+        disk.fail(disk.operations() + in_opening, Fault::Full);
+        let Ok(log) = Log::open_on(disk.clone(), queue()) else {
+            continue;
+        };
+        let _stopped = log.enforce_retention();
+        let passed = log.consumers()?[0].offset;
+        for seed in 0..4 {
+            let log = Log::open_on(disk.power_cut(seed), options())?;
+            let offset = log.consumers()?[0].offset;
+            assert!(log.lowest_offset() <= offset, "{in_shipment}, {in_opening}");
+            unconfirmed += u32::from(offset < passed);
+        }
+    }
+    assert!(
+        unconfirmed > 0,
+        "no power cut has taken a shipment's cursor"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_read_only_log_predicts_what_a_queue_would_remove() -> Result<()> {
+    let directory = tempdir().unwrap();
+    let log = Log::open(&directory, options())?;
+    (0..5).try_for_each(|_| log.append("event").map(drop))?;
+    commit_after(&mut log.consumer("a")?, 3)?;
+    let reader = Log::open_read_only(&directory, options())?;
+    let retention = Retention::new().remove_consumed(true);
+    assert_eq!(reader.retained_from(&retention, None)?, Offset(2));
+    Ok(())
+}
+
+#[test]
 fn a_queue_keeps_what_was_not_shipped_until_the_outbox_is_removed() -> Result<()> {
     let (disk, log) = log_of(1, queue())?;
     ship(&log)?;

@@ -14,7 +14,10 @@ use std::{
 use self::table::{Entry, Table};
 pub use self::{claims::Claims, table::Progress};
 use super::{
-    cursor::CursorFile, directory::Directory, outbox::Outbox, segments::Segments,
+    cursor::{Cursor, CursorFile},
+    directory::Directory,
+    outbox::Outbox,
+    segments::Segments,
     subscribers::Postponed,
 };
 use crate::{
@@ -82,7 +85,6 @@ impl<B: Backend> Consumers<B> {
         {
             let is_used = entry.cursor.is_allocated() || !entry.name.is_empty();
             entry.writes_due = entry.writes_due.max(is_used.into());
-            entry.cursor.distrust();
         }
         match self.store() {
             // The log must open on a full disk.
@@ -161,8 +163,13 @@ impl<B: Backend> Consumers<B> {
     /// Returns the offset below which all consumers have durably committed. Returns `None` if there is no consumer, or if
     /// one of them is unknown because of damage.
     pub(crate) fn consumed_below(&self) -> Option<Offset> {
-        let named = self.with_table(|table| table.consumers().map(|it| it.cursor.stored()).min());
-        let outbox = self.outbox.cursor().ok()?.map(|it| it.stored());
+        // A read-only log removes nothing, and only predicts what a writer would.
+        let offset_of = match self.directory.status().is_read_only() {
+            true => Cursor::stored,
+            false => Cursor::durable,
+        };
+        let named = self.with_table(|table| table.consumers().map(|it| offset_of(it.cursor)).min());
+        let outbox = self.outbox.cursor().ok()?.map(offset_of);
         named.ok()?.into_iter().chain(outbox).min()
     }
 

@@ -33,6 +33,8 @@ pub(crate) struct Cursor {
     stored: Offset,
     /// How many slots were written so far.
     writes: u64,
+    /// Whether it was read from its file and not written since. The slot may then be only in the page cache.
+    is_unconfirmed: bool,
 }
 
 impl Cursor {
@@ -41,12 +43,21 @@ impl Cursor {
             offset,
             stored: offset,
             writes: 0,
+            is_unconfirmed: false,
         }
     }
 
-    /// Returns the offset below which records count as consumed even after a crash.
+    /// Returns the offset in the file, or the present one if that is lower.
     pub(crate) fn stored(self) -> Offset {
         self.stored.min(self.offset)
+    }
+
+    /// Returns the offset below which records count as consumed even after a crash.
+    pub(crate) fn durable(self) -> Offset {
+        match self.is_unconfirmed {
+            true => Offset(0),
+            false => self.stored(),
+        }
     }
 
     /// Returns whether both slots were written.
@@ -54,14 +65,10 @@ impl Cursor {
         self.writes >= 2
     }
 
-    /// Counts no record as consumed until the next write is confirmed.
-    pub(crate) fn distrust(&mut self) {
-        self.stored = Offset(0);
-    }
-
     /// Records that the slot of `written`, an earlier copy of this cursor, is durable.
     pub(crate) fn confirm(&mut self, written: Self) {
         (self.stored, self.writes) = (written.offset, written.writes + 1);
+        self.is_unconfirmed = false;
     }
 
     /// Returns the cursor in a slot, and the bytes after it. Returns `None` if the slot is invalid.
@@ -71,6 +78,7 @@ impl Cursor {
         let (offset, rest) = take_number(rest)?;
         let cursor = Self {
             writes,
+            is_unconfirmed: true,
             ..Self::new(Offset(offset))
         };
         (checksum == xxh3_64(covered) && writes < u64::MAX / 2).then_some((cursor, rest))
