@@ -276,7 +276,10 @@ impl World {
         // Take more events than were ever shipped from one offset on, in an opening that ships only if it is full.
         let outbox = match self.open() {
             // After a failed sync, recovery needs space for a copy of the store, or else a restart.
-            Err(Error::Io { action: "sync", .. }) if self.is_small && how == "killed" => return,
+            Err(Error::Io { action: "sync", .. }) if self.is_small && how == "killed" => {
+                self.outbox = self.outbox.power_cut(0);
+                self.open().unwrap()
+            }
             opened => opened.unwrap(),
         };
         self.take(&outbox, 4, Durability::Synced).unwrap();

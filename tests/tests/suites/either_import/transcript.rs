@@ -256,11 +256,13 @@ fn call(log: &Log, options: &Options, rng: &mut Rng) -> String {
         ),
         57 => describe("reserve", log.reserve(rng.u64(..5000))),
         58 => {
-            // The reason may differ: a damaged length can end within space that only one engine has preallocated.
+            // In the last segment, a damaged length can end within space that only one engine has preallocated.
+            let last = log.segments().last().map(|it| it.base);
             let places = log.verify().map(|report| {
                 Vec::from_iter(report.damage().map(|it| {
-                    let offsets = it.first..=it.last;
-                    (it.segment, offsets, it.position, it.bytes, it.bytes_only)
+                    let place = (it.segment, it.first..=it.last, it.position, it.bytes);
+                    let reason = (Some(it.segment) != last).then_some(it.reason);
+                    (place, it.bytes_only, reason)
                 }))
             });
             describe("verify", places)

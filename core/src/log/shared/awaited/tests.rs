@@ -33,7 +33,8 @@ impl Model {
             Durability::Written,
             Durability::Buffered,
         ][rng.usize(..3)];
-        match rng.u8(..14) {
+        // End by closing and reopening, so that every workload reaches the disk.
+        match if number == STEPS { 13 } else { rng.u8(..14) } {
             0..7 => {
                 let outcome = Arc::default();
                 let append = Queued::new(&[NewRecord::new(&value)], durability.into(), &outcome);
@@ -115,7 +116,7 @@ fn run(mut rng: Rng, stop: u64) -> bool {
     let mut log = Log::open_on(disk.clone(), options()).unwrap();
     let failing = disk.operations() + stop;
     disk.fail(failing, Fault::Half);
-    for number in 0..STEPS {
+    for number in 0..=STEPS {
         let stepped = model.step(&mut log, number, &mut rng);
         model.note_results();
         if disk.operations() > failing {
@@ -131,11 +132,8 @@ fn run(mut rng: Rng, stop: u64) -> bool {
 
 #[test]
 fn awaited_appends_keep_their_place_among_syncs_cuts_and_closes_at_every_stop() {
-    // A rare workload only queues and buffers, and so has no stop.
-    let has_stopped = std::cell::Cell::new(false);
     proglog_seeds::for_each("AWAITED", 100, |rng| {
         let stops = (0..).take_while(|&stop| run(rng.clone(), stop)).count();
-        has_stopped.update(|it| it || stops > 0);
+        assert!(stops > 0);
     });
-    assert!(has_stopped.get());
 }
