@@ -52,15 +52,11 @@ pub fn may_be_store(start: &[u8]) -> bool {
     may_be_index(start) || start.starts_with(&STORE_MAGIC[..4])
 }
 
-/// Fails unless `content`, that of the [`FORMAT_FILE`] in `directory`, is known. The error is [`Error::Io`], because callers
-/// take [`Error::InvalidArgument`] for a missing log, and [`Error::Corrupt`] for a reason to repair or replace it.
-pub(crate) fn check_format(directory: String, content: &[u8]) -> Result<(), BoxedError> {
-    // One damaged byte must not lock the whole log.
-    let wrong = content
-        .iter()
-        .zip(COMPRESSED_FORMAT)
-        .filter(|(a, b)| a != b);
-    if content.len() != COMPRESSED_FORMAT.len() || wrong.count() > 1 {
+/// Fails unless `bytes`, the length of the [`FORMAT_FILE`] in `directory`, is that of the known content. Every later
+/// content has another length, so damage does not lock the log. The error is [`Error::Io`], because callers take
+/// [`Error::InvalidArgument`] for a missing log, and [`Error::Corrupt`] for a reason to repair or replace it.
+pub(crate) fn check_format(directory: String, bytes: u64) -> Result<(), BoxedError> {
+    if bytes != COMPRESSED_FORMAT.len() as u64 {
         let why = "it has a newer format, as its file proglog.format shows; upgrade proglog";
         let refusal = io::Error::new(io::ErrorKind::Unsupported, why);
         return Err(Error::io("open", directory, refusal));

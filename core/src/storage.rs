@@ -33,7 +33,7 @@ pub use self::{
 use crate::{
     Error,
     error::BoxedError,
-    file_names::{COMPRESSED_FORMAT, FORMAT_FILE, check_format},
+    file_names::{FORMAT_FILE, check_format},
 };
 
 /// The default backend of a [`Log`](crate::Log): the file system, or memory on targets without a file system.
@@ -222,19 +222,28 @@ pub(crate) fn list_log(backend: &impl Backend) -> Result<Vec<String>, BoxedError
 
 /// Fails if the [`FORMAT_FILE`] announces a newer format.
 pub(crate) fn check_format_file(backend: &impl Backend) -> Result<(), BoxedError> {
-    let mut content = [0; COMPRESSED_FORMAT.len() + 1];
-    let file = backend.open(FORMAT_FILE, Access::Read);
-    match file.and_then(|it| unreadable::read_around(&it, &mut content, 0, |_| ())) {
-        Ok(bytes) => check_format(backend.name(), &content[..bytes]),
+    match backend
+        .open(FORMAT_FILE, Access::Read)
+        .and_then(|it| it.len())
+    {
+        Ok(bytes) => check_format(backend.name(), bytes),
         // The log was just decompressed.
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
         // It is no regular file.
-        Err(e) if e.kind() == io::ErrorKind::InvalidInput => check_format(backend.name(), &[]),
+        Err(e) if e.kind() == io::ErrorKind::InvalidInput => check_format(backend.name(), 0),
         Err(e) => Err(Error::io(
             "read",
             format!("{}/{FORMAT_FILE}", backend.name()),
             e,
         )),
+    }
+}
+
+/// Returns `None` if the file does not exist. Any other error stays one.
+pub(crate) fn if_exists<T>(opened: io::Result<T>) -> io::Result<Option<T>> {
+    match opened {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+        opened => opened.map(Some),
     }
 }
 

@@ -46,6 +46,13 @@ impl Table {
         Self { borders, has_holes }
     }
 
+    /// Returns a stand-in for the table of a store of `file_bytes` bytes that has lost both copies: one damaged block.
+    pub(crate) fn of_damaged(file_bytes: u64) -> Result<Self, OutOfMemory> {
+        let (mut table, magic_bytes) = (Self::new(false), STORE_MAGIC.len() as u64);
+        table.push([file_bytes.saturating_sub(magic_bytes), magic_bytes, 1])?;
+        Ok(table)
+    }
+
     /// Adds a block with these sizes, and this many index entries.
     pub(crate) fn push(&mut self, [stored, plain, entries]: [u64; 3]) -> Result<(), OutOfMemory> {
         let start = self.end();

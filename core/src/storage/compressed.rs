@@ -6,18 +6,18 @@ use std::{
     io::{self, Write},
     ops::Range,
     rc::Rc,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::atomic::{AtomicU8, Ordering::Relaxed},
 };
 
 use self::cache::Cache;
 use super::{
-    Access, Backend, BackendFile,
+    Access, Backend, BackendFile, if_exists,
     replace::open_current,
-    unreadable::{STAND_IN, read_around},
+    unreadable::{STAND_IN, read_around, unreadable},
 };
 use crate::{
-    Error, Offset, Result,
-    file_names::{STORE_MAGIC, index_name, store_name},
+    Damaged, Error, Offset, Result,
+    file_names::{FORMAT_FILE, STORE_MAGIC, index_name, store_name},
     format::{
         ENTRY_BYTES, LENGTH_BYTES, block, encode_entry, frame_bytes, parse_gap,
         table::{Border, INDEX_MAGIC, TRAILER_BYTES, Table},
@@ -26,6 +26,11 @@ use crate::{
     report::IndexState,
 };
 
+/// The block was read, and does not give its checksum.
+const DAMAGED: u8 = 1;
+/// A read of the block has failed.
+const WAS_UNREADABLE: u8 = 2;
+
 /// An open compressed segment. A damaged block reads as `0xff`, like a bad sector.
 #[derive(Debug)]
 pub struct Compressed<F> {
@@ -33,8 +38,8 @@ pub struct Compressed<F> {
     base: Offset,
     table: Table,
     cache: Cache,
-    /// For each block, whether it was damaged when it was last read.
-    is_damaged: Vec<AtomicBool>,
+    /// For each block, the flags [`DAMAGED`] and [`WAS_UNREADABLE`].
+    states: Vec<AtomicU8>,
     /// The lengths of the store's file and the index's.
     file_bytes: (u64, u64),
     index_state: IndexState,
@@ -47,13 +52,8 @@ pub(crate) struct Decoded {
     /// Where each frame ends, in `bytes` and in the index. A damaged block, or a part of a large frame, is one item.
     pub(crate) ends: Vec<(usize, u64)>,
     pub(crate) is_damaged: bool,
-}
-
-/// Returns whether a store is plain for certain, because it begins with a frame's possible length.
-fn begins_plain(store: &impl BackendFile) -> io::Result<bool> {
-    let mut start = [0; LENGTH_BYTES];
-    read_around(store, &mut start, 0, |_| ())?;
-    Ok(frame_bytes(&start, u64::MAX).is_some_and(|it| it > LENGTH_BYTES))
+    /// Whether it counts as damaged only because the disk has not delivered it.
+    pub(crate) is_unreadable: bool,
 }
 
 impl<F: BackendFile> Compressed<F> {
@@ -70,42 +70,50 @@ impl<F: BackendFile> Compressed<F> {
     }
 
     /// Takes the open store of the segment at `base`, or gives it back if it is plain. Either file shows that a segment
-    /// is compressed, and has its table, so one bad sector hides nothing.
+    /// is compressed, and has its table, so one bad sector hides nothing. Fails if unreadable bytes leave the form or
+    /// the table unknown.
     pub(crate) fn of<B: Backend<File = F>>(
         backend: &B,
         base: Offset,
         store: F,
     ) -> io::Result<Result<Self, F>> {
-        if begins_plain(&store)? {
+        let start = read_start(&store)?;
+        if start.is_some_and(|it| frame_bytes(&it, u64::MAX) > Some(LENGTH_BYTES)) {
             return Ok(Err(store));
         }
-        let index = match open_current(backend, &index_name(base), Access::Read) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => None,
-            opened => Some(opened?),
-        };
+        let index = if_exists(open_current(backend, &index_name(base), Access::Read))?;
+        let index_start = index.as_ref().map(read_start).transpose()?.flatten();
+        let (has_magic, index_has_magic) =
+            (start == Some(STORE_MAGIC), index_start == Some(INDEX_MAGIC));
+        let is_compressed = has_magic || index_has_magic;
+        // A store of zeros is plain unless its index is seen to say otherwise, or might.
+        let is_hidden = start.is_none() || index.is_some() && index_start.is_none();
+        if !is_compressed && !(is_hidden && may_be_compressed(backend)?) {
+            return Ok(Err(store));
+        }
+        let mut is_readable = true;
         let copy = match &index {
-            Some(index) if read(index, 0..INDEX_MAGIC.len() as u64)? == INDEX_MAGIC => {
-                read_table(index)?
-            }
+            Some(index) if index_has_magic => read_table(index, &mut is_readable)?,
             _ => None,
         };
-        let has_magic = read(&store, 0..STORE_MAGIC.len() as u64)? == STORE_MAGIC;
-        if !has_magic && copy.is_none() {
-            return Ok(Err(store));
-        }
-        let own = read_table(&store)?;
+        let own = read_table(&store, &mut is_readable)?;
         let index_state = match index {
             _ if !has_magic || own.is_none() => IndexState::Needed,
             None => IndexState::Missing,
             Some(_) if own == copy => IndexState::Sound,
             Some(_) => IndexState::Disagrees,
         };
-        let Some(table) = own.or(copy) else {
-            return Ok(Err(store));
+        let table = match own.or(copy) {
+            Some(table) => table,
+            None if !is_compressed && (is_readable || index_start.is_some()) => {
+                return Ok(Err(store));
+            }
+            None if is_readable && !is_hidden => Table::of_damaged(store.len()?)?,
+            None => return Err(unreadable()),
         };
         memory::require_lasting(table.blocks())?;
         Ok(Ok(Self {
-            is_damaged: Vec::from_iter((0..table.blocks()).map(|_| false.into())),
+            states: Vec::from_iter((0..table.blocks()).map(|_| AtomicU8::new(0))),
             file_bytes: (store.len()?, index.map_or(Ok(0), |it| it.len())?),
             cache: Cache::new(),
             file: store,
@@ -143,11 +151,17 @@ impl<F: BackendFile> Compressed<F> {
         self.index_state
     }
 
-    /// Returns whether any of these bytes of the plain store is known to be in a damaged block.
-    pub(crate) fn has_damage(&self, bytes: Range<u64>) -> bool {
-        let (first, last) = (bytes.start, bytes.end.saturating_sub(1));
-        let blocks = self.is_damaged.iter().take(self.table.block_at(last) + 1);
-        first <= last && (blocks.skip(self.table.block_at(first))).any(|it| it.load(Relaxed))
+    /// Returns why some of these bytes of the plain store were replaced in a read, if they were.
+    pub(crate) fn damage_in(&self, bytes: Range<u64>) -> Option<Damaged> {
+        let (first, last) = (bytes.start, bytes.end.checked_sub(1)?);
+        let blocks = self.states.iter().take(self.table.block_at(last) + 1);
+        let blocks = blocks.skip(self.table.block_at(first));
+        match blocks.fold(0, |all, it| all | it.load(Relaxed)) {
+            _ if bytes.is_empty() => None,
+            0 => None,
+            DAMAGED => Some(Damaged::Checksum),
+            _ => Some(Damaged::Unreadable),
+        }
     }
 
     /// Like [`BackendFile::read_at`] of the plain store.
@@ -189,7 +203,7 @@ impl<F: BackendFile> Compressed<F> {
 
     /// Returns a block as it is in the file.
     pub(crate) fn stored(&self, [from, to]: [Border; 2]) -> io::Result<Vec<u8>> {
-        read(&self.file, from.stored..to.stored)
+        read(&self.file, from.stored..to.stored, &mut true)
     }
 
     /// Returns the plain form of the block that has this number and these borders.
@@ -203,15 +217,21 @@ impl<F: BackendFile> Compressed<F> {
         let bytes = length(from.plain..to.plain);
         let memory_bytes = MEMORY_PER_BYTE * bytes + length(from.stored..to.stored);
         self.cache.get(number, memory_bytes, &|| {
-            let plain = block::decode(&self.stored([from, to])?, bytes);
+            let mut is_readable = true;
+            let stored = read(&self.file, from.stored..to.stored, &mut is_readable)?;
+            let plain = block::decode(&stored, bytes);
             let is_damaged = plain.is_none();
-            self.is_damaged[number].store(is_damaged, Relaxed);
+            if is_damaged {
+                let state = if is_readable { DAMAGED } else { WAS_UNREADABLE };
+                self.states[number].fetch_or(state, Relaxed);
+            }
             let bytes = plain.unwrap_or_else(|| vec![STAND_IN; bytes]);
             let ends = frame_ends(&bytes, self.base, from.entries..to.entries)?;
             Ok(Decoded {
                 bytes,
                 ends,
                 is_damaged,
+                is_unreadable: is_damaged && !is_readable,
             })
         })
     }
@@ -238,20 +258,33 @@ fn frame_ends(
     Ok(ends)
 }
 
+/// Returns whether the log has the file that announces compressed segments.
+fn may_be_compressed(backend: &impl Backend) -> io::Result<bool> {
+    Ok(if_exists(backend.open(FORMAT_FILE, Access::Read))?.is_some())
+}
+
+/// Returns the first bytes of a file, or `None` if they cannot be read. A short file is padded with zeros.
+fn read_start(file: &impl BackendFile) -> io::Result<Option<[u8; LENGTH_BYTES]>> {
+    let (mut start, mut is_readable) = ([0; LENGTH_BYTES], true);
+    read_around(file, &mut start, 0, |_| is_readable = false)?;
+    Ok(is_readable.then_some(start))
+}
+
 /// Reads the table at the end of a file.
-fn read_table(file: &impl BackendFile) -> io::Result<Option<Table>> {
+fn read_table(file: &impl BackendFile, is_readable: &mut bool) -> io::Result<Option<Table>> {
     let end = file.len()?;
-    let trailer = read(file, end.saturating_sub(TRAILER_BYTES as u64)..end)?;
+    let trailer = end.saturating_sub(TRAILER_BYTES as u64)..end;
+    let trailer = read(file, trailer, is_readable)?;
     match Table::bytes_of(&trailer).and_then(|bytes| end.checked_sub(bytes)) {
-        Some(start) => Ok(Table::decode(&read(file, start..end)?)?),
+        Some(start) => Ok(Table::decode(&read(file, start..end, is_readable)?)?),
         None => Ok(None),
     }
 }
 
-/// Returns fewer bytes at the end of the file.
-fn read(file: &impl BackendFile, bytes: Range<u64>) -> io::Result<Vec<u8>> {
+/// Returns fewer bytes at the end of the file. Clears `is_readable` at a bad sector.
+fn read(file: &impl BackendFile, bytes: Range<u64>, is_readable: &mut bool) -> io::Result<Vec<u8>> {
     let mut buffer = memory::zeroed(length(bytes.clone()))?;
-    let read = read_around(file, &mut buffer, bytes.start, |_| ())?;
+    let read = read_around(file, &mut buffer, bytes.start, |_| *is_readable = false)?;
     buffer.truncate(read);
     Ok(buffer)
 }

@@ -190,7 +190,7 @@ impl FsBackend {
             let found = system::symlink_metadata(&directory.join(file_names::FORMAT_FILE));
             match found {
                 Ok(it) if it.is_file() => Ok(super::check_format_file(&Self::inspect(directory)?)?),
-                Ok(it) if !it.is_dir() => Ok(file_names::check_format(show(directory), &[])?),
+                Ok(it) if !it.is_dir() => Ok(file_names::check_format(show(directory), 0)?),
                 _ => Ok(()),
             }
         }

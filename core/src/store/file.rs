@@ -262,7 +262,7 @@ impl<F: BackendFile> StoreFile<F> {
     /// checksum, because nothing else shows that some of its bytes were replaced.
     pub(crate) fn has_unreadable(&self, bytes: Range<u64>) -> bool {
         if let Some(compressed) = self.compressed() {
-            return compressed.has_damage(bytes);
+            return compressed.damage_in(bytes).is_some();
         }
         self.unreadable.get().is_some_and(|known| {
             let known = known.lock().unwrap_or_else(PoisonError::into_inner);
@@ -275,10 +275,10 @@ impl<F: BackendFile> StoreFile<F> {
 
     /// Returns why these bytes are damaged. `found` is what they seem to show, which is wrong if they were replaced.
     pub(crate) fn cause_of_damage(&self, bytes: Range<u64>, found: Damaged) -> Damaged {
-        match (self.has_unreadable(bytes), self.compressed()) {
-            (false, _) => found,
-            (true, None) => Damaged::Unreadable,
-            (true, Some(_)) => Damaged::Checksum,
+        match self.compressed() {
+            Some(compressed) => compressed.damage_in(bytes).unwrap_or(found),
+            None if self.has_unreadable(bytes) => Damaged::Unreadable,
+            None => found,
         }
     }
 

@@ -388,3 +388,44 @@ fn a_snapshot_keeps_its_links_and_gets_the_marker() -> Result<()> {
     assert!(!second.exists());
     Ok(())
 }
+
+#[test]
+fn a_segment_that_has_lost_both_tables_keeps_its_bytes_and_its_offsets() -> Result<()> {
+    let flip = |it: &mut Vec<u8>| *it.last_mut().unwrap() ^= 1;
+    let files = contents(&changed(&compressed(150)?, "0.store", flip));
+    let files = changed(&files, "0.index", flip);
+    let store = files.get("0.store").unwrap();
+    let log = Log::open_on(files.clone(), options())?;
+    assert_eq!(
+        log.verify()?.damage().map(|it| it.offsets()).sum::<u64>(),
+        150
+    );
+    assert!(log.scan(..).all(|it| it.is_err()));
+    assert!(log.decompress(&|_, _| ()).is_err());
+    assert_eq!(log.append("next")?, Offset(150));
+    log.close()?;
+    assert_eq!(files.get("0.store").unwrap(), store);
+
+    assert_eq!(
+        Log::repair_on(files.clone(), options())?.offsets_lost(),
+        150
+    );
+    assert_eq!(files.get("0.store.damaged-1").unwrap(), store);
+    assert!(Log::open_on(files, options())?.verify()?.is_sound());
+    Ok(())
+}
+
+#[test]
+fn a_segment_whose_tables_cannot_be_read_is_left_as_it_is() -> Result<()> {
+    let disk = FaultBackend::new();
+    let log = fill(disk.clone(), 150)?;
+    log.compress_segment(Offset(0))?;
+    log.close()?;
+    let store = disk.get("0.store");
+    disk.fail_reads("0.store", 0..usize::MAX);
+    disk.fail_reads("0.index", 0..usize::MAX);
+    let opened = Log::open_on(disk.clone(), options());
+    assert!(matches!(opened, Err(Error::Io { .. })), "{opened:?}");
+    assert!(disk.get("0.store") == store && disk.get("150.store").is_some());
+    Ok(())
+}

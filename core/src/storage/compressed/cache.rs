@@ -51,7 +51,10 @@ impl Cache {
                 Rc::new(decode()?)
             }
         };
-        blocks.push((key, Rc::clone(&decoded)));
+        // The disk may deliver the block next time.
+        if !decoded.is_unreadable {
+            blocks.push((key, Rc::clone(&decoded)));
+        }
         let _ = BLOCKS.try_with(|it| it.replace(blocks));
         Ok(decoded)
     }
