@@ -132,7 +132,7 @@ impl<B: Backend> Log<B> {
     /// Returns the offset after the last record of the segment with this base offset.
     fn end_of_segment(&self, base: Offset) -> Option<Offset> {
         let list = self.shared.segments.list();
-        let entry = list.entries().iter().find(|entry| entry.base == base)?;
+        let entry = list.entry_of(base).filter(|entry| entry.base == base)?;
         let segment = self.shared.segments.open(entry).ok()?;
         Some(segment.next_offset())
     }

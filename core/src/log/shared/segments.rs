@@ -151,7 +151,7 @@ impl<B: Backend> Segments<B> {
                 ..
             } => {
                 let list = self.list();
-                let after = list.entries().iter().find(|later| later.base > *segment);
+                let after = list.entry_after(*segment);
                 Some(after.map_or(offset.next(), |later| later.base))
             }
             Error::Corrupt { offset, .. } => Some(offset.next()),
@@ -190,7 +190,7 @@ impl<B: Backend> Segments<B> {
         if let Some(files) = entry.expired().take() {
             match files.is_removed() {
                 Ok(false) => entry.set_files(&files),
-                _ => opened.retain(|other| !Arc::ptr_eq(other, entry)),
+                _ => forget(&mut opened, entry),
             }
         }
         if let Some(files) = entry.files().clone()
@@ -245,7 +245,7 @@ impl<B: Backend> Segments<B> {
             options.open_segments_max.get().into()
         };
         if verify_index {
-            opened.retain(|other| !Arc::ptr_eq(other, entry));
+            forget(&mut opened, entry);
         }
         while opened.len() >= open_max {
             if let Some(oldest) = opened.pop_front() {
@@ -281,7 +281,7 @@ impl<B: Backend> Segments<B> {
         if !self.list().has(entry) {
             return Ok(false);
         }
-        removal.opened.retain(|other| !Arc::ptr_eq(other, entry));
+        forget(&mut removal.opened, entry);
         let put = put_in_place();
         entry.close_files();
         entry.retention_cache().clear();
@@ -294,10 +294,13 @@ impl<B: Backend> Segments<B> {
         if count == 0 {
             return;
         }
-        (self.begin_removal().opened).retain(|entry| entry.base >= old.bases()[count]);
-        old.entries()[..count]
-            .iter()
-            .for_each(|entry| entry.close_files());
+        let mut removal = self.begin_removal();
+        for entry in &old.entries()[..count] {
+            if entry.files().is_some() {
+                forget(&mut removal.opened, entry);
+            }
+            entry.close_files();
+        }
     }
 
     /// Closes all sealed segments. None can be opened again until the returned lock is dropped. The caller holds it
@@ -335,6 +338,15 @@ impl<B: Backend> Segments<B> {
         let (opened, removals) = (lock(&self.opened), &*self.removals);
         removals.0.fetch_add(1, AcqRel);
         Removal { opened, removals }
+    }
+}
+
+/// Takes a segment out of the open ones. Searches from both ends, because retention removes the oldest segments, and
+/// compression replaces the newest.
+fn forget<T>(opened: &mut VecDeque<Arc<T>>, entry: &Arc<T>) {
+    let mut places = (0..opened.len().div_ceil(2)).flat_map(|n| [n, opened.len() - 1 - n]);
+    if let Some(at) = places.find(|&at| Arc::ptr_eq(&opened[at], entry)) {
+        opened.remove(at);
     }
 }
 

@@ -1,7 +1,10 @@
 //! The list of a log's segments. Readers use it without a lock, and it is replaced as a whole.
 
+mod slots;
+
 use std::{io, sync::Arc};
 
+use self::slots::Slots;
 use crate::{
     Error, Offset, Result,
     error::BoxedError,
@@ -28,9 +31,7 @@ pub(super) const OPEN_SEGMENT_BYTES: usize = 2 << 10;
 /// this one.
 #[derive(Debug)]
 pub(crate) struct SegmentList<B: Backend> {
-    /// The base offset of each entry, for binary search.
-    bases: Vec<Offset>,
-    entries: Vec<Arc<SegmentEntry<B>>>,
+    slots: Slots<B>,
     /// The offset at which a running or failed truncation ends the log, or `u64::MAX`. In a read-only log, the first
     /// offset that it does not show yet.
     hidden_from: AtomicU64,
@@ -49,84 +50,90 @@ impl<B: Backend> SegmentList<B> {
         let ends = sealed.iter().copied().skip(1).chain([active.base()]);
         let entries =
             (sealed.iter().zip(ends)).map(|(&base, next)| SegmentEntry::sealed(base, next));
-        Self::of(entries.chain([SegmentEntry::active(active)]).collect())
+        Self::of(Slots::new(), entries.chain([SegmentEntry::active(active)]))
     }
 
-    /// Fails unless the bases ascend. Two segments with one base would have the same files, so removing the first would
-    /// delete the records of the second.
-    fn of(entries: Vec<Arc<SegmentEntry<B>>>) -> Result<Self, BoxedError> {
-        let bases: Vec<Offset> = entries.iter().map(|entry| entry.base).collect();
-        if let Some(pair) = bases.windows(2).find(|pair| pair[0] >= pair[1]) {
-            let exists = io::ErrorKind::AlreadyExists.into();
-            return Err(Error::io("create", store_name(pair[1]), exists));
+    /// Creates a list of `slots` and `more` entries. Fails unless the bases ascend. Two segments with one base would
+    /// have the same files, so removing the first would delete the records of the second.
+    fn of(
+        mut slots: Slots<B>,
+        more: impl IntoIterator<Item = Arc<SegmentEntry<B>>>,
+    ) -> Result<Self, BoxedError> {
+        for entry in more {
+            if slots.bases().last() >= Some(&entry.base) {
+                let exists = io::ErrorKind::AlreadyExists.into();
+                return Err(Error::io("create", store_name(entry.base), exists));
+            }
+            slots.push(entry);
         }
-        Ok(Self {
-            bases,
-            entries,
-            hidden_from: u64::MAX.into(),
-        })
+        let hidden_from = u64::MAX.into();
+        Ok(Self { slots, hidden_from })
     }
 
     /// Returns a copy of the list with a new active segment at the end. If `between` is given, a sealed segment with
-    /// that base offset comes before the new one.
+    /// that base offset comes before the new one. Takes constant time on average.
     pub(crate) fn rolled(
         &self,
         between: Option<Offset>,
         active: &Arc<SegmentFiles<B::File>>,
     ) -> Result<Self, BoxedError> {
-        let mut entries = self.entries.clone();
-        if let Some(last) = entries.last_mut() {
-            let next = between.unwrap_or(active.base());
-            *last = SegmentEntry::new(last.base, Some(next), last.files.load_full());
-        }
-        entries.extend(between.map(|base| SegmentEntry::sealed(base, active.base())));
-        entries.push(SegmentEntry::active(active));
-        Self::of(entries)
+        let (last, next) = (self.active(), between.unwrap_or(active.base()));
+        let more = [
+            Some(SegmentEntry::new(
+                last.base,
+                Some(next),
+                last.files.load_full(),
+            )),
+            between.map(|base| SegmentEntry::sealed(base, active.base())),
+            Some(SegmentEntry::active(active)),
+        ];
+        Self::of(self.slots.sealed_from(0), more.into_iter().flatten())
     }
 
     /// Returns a copy of the list with an empty segment at `base`, before the segment at `next`.
     pub(crate) fn with_empty(&self, base: Offset, next: Offset) -> Result<Self, BoxedError> {
-        let mut entries = self.entries.clone();
-        let at = self.bases.partition_point(|&other| other < base);
+        let mut entries = self.entries().to_vec();
+        let at = self.bases().partition_point(|&other| other < base);
         entries.insert(at, SegmentEntry::sealed(base, next));
-        Self::of(entries)
+        Self::of(Slots::new(), entries)
     }
 
-    /// Returns a copy of the list without the first `count` segments.
+    /// Returns a copy of the list without the first `count` segments. On average, its time depends only on `count`.
     pub(crate) fn without_first(&self, count: usize) -> Self {
-        Self {
-            bases: self.bases[count..].to_vec(),
-            entries: self.entries[count..].to_vec(),
-            hidden_from: self.hidden_from().0.into(),
-        }
+        let mut slots = self.slots.sealed_from(count);
+        slots.push(Arc::clone(self.active()));
+        let hidden_from = self.hidden_from().0.into();
+        Self { slots, hidden_from }
     }
 
+    #[inline]
     pub(crate) fn bases(&self) -> &[Offset] {
-        &self.bases
+        self.slots.bases()
     }
 
     /// Returns the base offsets of all segments except the active one.
     pub(crate) fn sealed_bases(&self) -> &[Offset] {
-        &self.bases[..self.bases.len() - 1]
+        &self.bases()[..self.bases().len() - 1]
     }
 
     /// Checks that there is memory for a new segment, and for a list that shares the entries of this one.
     pub(crate) fn require_memory_to_copy(&self) -> Result<(), BoxedError> {
         Ok(memory::require(
-            self.entries.len() * 32 + OPEN_SEGMENT_BYTES,
+            self.entries().len() * 32 + OPEN_SEGMENT_BYTES,
         )?)
     }
 
+    #[inline]
     pub(crate) fn entries(&self) -> &[Arc<SegmentEntry<B>>] {
-        &self.entries
+        self.slots.entries()
     }
 
     pub(crate) fn active(&self) -> &Arc<SegmentEntry<B>> {
-        &self.entries[self.entries.len() - 1]
+        self.slots.last()
     }
 
     pub(crate) fn lowest(&self) -> Offset {
-        self.bases[0]
+        self.bases()[0]
     }
 
     /// Returns the offset after the last record that readers can see.
@@ -152,14 +159,14 @@ impl<B: Backend> SegmentList<B> {
         if offset >= active.base {
             return Some(active);
         }
-        let after = self.bases.partition_point(|&base| base <= offset);
-        self.entries.get(after.checked_sub(1)?)
+        let after = self.bases().partition_point(|&base| base <= offset);
+        self.entries().get(after.checked_sub(1)?)
     }
 
     /// Returns the first segment whose base offset is above `offset`.
     pub(crate) fn entry_after(&self, offset: Offset) -> Option<&Arc<SegmentEntry<B>>> {
-        self.entries
-            .get(self.bases.partition_point(|&base| base <= offset))
+        self.entries()
+            .get(self.bases().partition_point(|&base| base <= offset))
     }
 
     /// Returns whether the list contains `entry`, compared by pointer and not just by base offset.
@@ -173,7 +180,7 @@ impl<B: Backend> SegmentList<B> {
         self.hidden_from
             .fetch_min(next.max(self.lowest()).0, AcqRel);
         for entry in self
-            .entries
+            .entries()
             .iter()
             .rev()
             .take_while(|entry| entry.next.is_none_or(|end| end > next))
@@ -190,7 +197,7 @@ impl<B: Backend> SegmentList<B> {
         let is_affected =
             |entry: &&Arc<SegmentEntry<B>>| entry.next.is_none_or(|end| end > before.min(next));
         // Raise the segments' ends first, or a read would find records missing.
-        for entry in self.entries.iter().rev().take_while(is_affected) {
+        for entry in self.entries().iter().rev().take_while(is_affected) {
             entry.files().iter().for_each(|it| it.show_to(next));
             entry.expired().iter().for_each(|it| it.show_to(next));
         }
