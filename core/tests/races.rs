@@ -137,6 +137,10 @@ impl Stress {
             || (log.next_offset(), log.next_offset()),
             |(before, after)| assert!(before <= after, "{before} was next, then {after}"),
         );
+        self.unless_truncated(
+            || (log.durable_offset(), log.next_offset()),
+            |(durable, next)| assert!(durable <= next, "{durable} was durable, and {next} next"),
+        );
         let (lowest, next) = (log.lowest_offset(), log.next_offset());
         let offset = match random.u8(..3) {
             0 => Offset(next.0.saturating_sub(1)),

@@ -123,12 +123,11 @@ impl<B: Backend> Log<B> {
         self.shared.segments.list().next_offset()
     }
 
-    /// Returns the offset below which every record is on stable storage.
+    /// Returns the offset below which every record is on stable storage. It is never higher than [`Log::next_offset`].
     ///
     /// A log opened read-only learns this offset from the index files when it is opened or refreshed, because the
     /// writer adds an index entry only after syncing the record. The offset is never higher than what the writer has
-    /// synced. It may be one too low if the last segment has exactly one synced record. It is never higher than
-    /// [`Log::next_offset`].
+    /// synced. It may be one too low if the last segment has exactly one synced record.
     ///
     /// ```
     /// # use proglog::{Log, Offset, Options, storage::MemoryBackend};
@@ -143,12 +142,8 @@ impl<B: Backend> Log<B> {
     /// ```
     #[must_use]
     pub fn durable_offset(&self) -> Offset {
-        let durable = self.shared.commit.durable();
-        match self.shared.status.is_read_only() {
-            // A refresh shows records only after it has found them durable.
-            true => durable.min(self.next_offset()),
-            false => durable,
-        }
+        // Records become visible only after they are durable, and a truncation hides them before it removes them.
+        self.shared.commit.durable().min(self.next_offset())
     }
 
     /// Returns how often a read-only log has found its last store replaced, as every truncation, reset and restore does.

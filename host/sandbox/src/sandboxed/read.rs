@@ -109,10 +109,10 @@ impl Log {
     pub fn durable_offset(&self) -> Offset {
         // After a trap, a guest would count all records that are in the files.
         let asked = self.ask(Guest::durable_offset);
-        remember(
-            &self.handle.durable,
-            asked.filter(|_| !self.handle.runner.has_trapped()),
-        )
+        let asked = asked.filter(|_| !self.handle.runner.has_trapped());
+        let known = remember(&self.handle.durable, asked);
+        // A remembered offset may be from before a truncation.
+        asked.unwrap_or_else(|| known.min(self.next_offset()))
     }
 
     /// Describes each segment, like [`proglog::Log::segments`]. Returns none if the module has no memory for the list, or cannot be started
