@@ -60,6 +60,42 @@ fn a_shortened_file_gives_an_error_however_the_program_handles_the_signal() {
 }
 
 #[test]
+fn an_earlier_handler_runs_with_its_own_mask_and_stack() {
+    /// Whether SIGBUS is blocked, whether SIGUSR1 is blocked, and whether the alternate stack is in use, as bits.
+    static FOUND: AtomicU32 = AtomicU32::new(u32::MAX);
+    extern "C" fn note(_: i32) {
+        // SAFETY: zeros are valid for both types, and the calls only fill them in.
+        let found = unsafe {
+            let (mut mask, mut stack) = (std::mem::zeroed(), std::mem::zeroed());
+            libc::pthread_sigmask(libc::SIG_BLOCK, std::ptr::null(), &raw mut mask);
+            libc::sigaltstack(std::ptr::null(), &raw mut stack);
+            let has = |signal| libc::sigismember(&raw const mask, signal);
+            has(libc::SIGBUS) | has(libc::SIGUSR1) << 1 | (stack.ss_flags & libc::SS_ONSTACK) << 2
+        };
+        FOUND.store(found.cast_unsigned(), SeqCst);
+    }
+    alone::run(&["plain", "nodefer", "onstack"], |case| {
+        let (flags, expected) = match case {
+            "nodefer" => (libc::SA_NODEFER, 0b010),
+            "onstack" => (libc::SA_ONSTACK, 0b111),
+            _ => (0, 0b011),
+        };
+        // SAFETY: the handler has the right signature, and this process runs no other test.
+        unsafe {
+            let mut action: libc::sigaction = std::mem::zeroed();
+            (action.sa_sigaction, action.sa_flags) = (note as extern "C" fn(i32) as usize, flags);
+            libc::sigaddset(&raw mut action.sa_mask, libc::SIGUSR1);
+            libc::sigaction(libc::SIGBUS, &raw const action, std::ptr::null_mut());
+        }
+        let directory = in_memory();
+        let _log = mapped(directory.path());
+        // SAFETY: the program's handler takes the signal.
+        unsafe { libc::raise(libc::SIGBUS) };
+        assert_eq!(FOUND.load(SeqCst), expected);
+    });
+}
+
+#[test]
 fn a_fault_outside_the_sandbox_still_ends_the_process() {
     if let Some(path) = alone::argument() {
         let _log = mapped(path.as_ref());

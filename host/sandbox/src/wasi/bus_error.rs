@@ -83,10 +83,11 @@ fn own_handler() -> usize {
 
 fn install() {
     let Some(mut action) = current() else { return };
-    // The previous handler is to run with its own mask.
+    // The previous handler is called from this one, and must find its own mask and stack.
     let _ = PREVIOUS.set(action);
     action.sa_sigaction = own_handler();
-    action.sa_flags = action.sa_flags & libc::SA_RESTART | libc::SA_SIGINFO | libc::SA_ONSTACK;
+    // `handle` carries out `SA_RESETHAND` itself, because its own signals must not remove it.
+    action.sa_flags = action.sa_flags & !libc::SA_RESETHAND | libc::SA_SIGINFO;
     // SAFETY: the handler has the signature that `SA_SIGINFO` requires, and makes only system calls.
     unsafe { sigaction(SIGBUS, &raw const action, ptr::null_mut()) };
 }
