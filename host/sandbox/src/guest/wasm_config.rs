@@ -29,6 +29,8 @@ trait OptionalSetters {
 impl OptionalSetters for wasmtime::Config {}
 
 fn wasm_config(bounds: Bounds) -> wasmtime::Config {
+    // Leave `macos_use_mach_ports` on, although signals would survive a fork. The setting is one for the process, and
+    // wasmtime panics on a mismatch, so any engine with default settings in the same program would then panic.
     let mut config = wasmtime::Config::new();
     config
         // Allows the host to stop a guest that does not return.
