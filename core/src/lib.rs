@@ -181,8 +181,9 @@ pub mod embed {
     pub use crate::{
         file_names::{COMPRESSED_FORMAT, CURSOR_FILES, may_be_index, may_be_store},
         log::{
-            AgeClock, Claims, CommitBatching, ExternalSync, HistorySource, LastBatches, Progress,
-            ReadHistory, ScanTruncation, Sequencer, offset_after_removal,
+            AgeClock, Claims, CommitBatching, ExternalSync, FileKind, HistorySource, LastBatches,
+            Progress, ReadHistory, STATE_FILES, ScanTruncation, Sequencer, StateFile,
+            offset_after_removal,
         },
         segment::{Extension, LogEnd},
         storage::compressed::Compressed,

@@ -31,6 +31,7 @@ mod ship;
 
 #[cfg(feature = "internals")]
 mod external_sync;
+mod files;
 mod frames;
 #[allow(clippy::missing_errors_doc, reason = "they are those of the source")]
 mod history;
@@ -62,6 +63,7 @@ pub use self::{
 pub use self::{consume::ConsumerStream, subscribe::SubscriptionStream};
 pub use self::{
     consume::{Consumer, offset_after_removal},
+    files::{FileKind, STATE_FILES, StateFile},
     history::{HistorySource, ReadHistory, ScanTruncation},
     maintain::{
         Compacted, CompactedSegment, Compaction, Kept, LeftAlone, LeftAloneReason, Lost, Repair,

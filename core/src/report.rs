@@ -11,6 +11,10 @@ use crate::{Gap, GapCause, Offset, error::Damaged};
 pub struct Report {
     /// The examined segments, lowest first.
     pub segments: Vec<SegmentReport>,
+    /// The names of the log's other files that are damaged or missing, such as `proglog.consumers`. Only
+    /// [`Log::verify`](crate::Log::verify) checks them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged_files: Vec<String>,
 }
 
 impl Report {
@@ -18,9 +22,7 @@ impl Report {
     /// acknowledged record.
     #[must_use]
     pub fn is_sound(&self) -> bool {
-        self.segments
-            .iter()
-            .all(|segment| segment.damage.is_empty())
+        self.damaged_files.is_empty() && self.damage().next().is_none()
     }
 
     /// Returns the damage in all segments.

@@ -147,7 +147,6 @@ impl<B: Backend> Shared<B> {
     ) -> Result<T, BoxedError> {
         let _removing = self.truncator.lock();
         self.consumers.add(name)?;
-        self.consumers.store()?;
         self.consumers.progress(name).map(begin)
     }
 

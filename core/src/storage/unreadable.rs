@@ -8,7 +8,7 @@ use super::BackendFile;
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 /// The value that replaces an unreadable byte. It is not zero, because recovery would take zeros for space that was
 /// never written, and cut them off.
-pub(super) const STAND_IN: u8 = 0xff;
+pub(crate) const STAND_IN: u8 = 0xff;
 
 /// The operating system's number for an input/output error: a sector is bad, or the disk is missing.
 #[cfg(any(unix, target_os = "wasi"))]

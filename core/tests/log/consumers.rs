@@ -381,3 +381,75 @@ fn a_log_has_at_most_1024_consumers() -> Result<()> {
     assert_eq!((reopened.len(), reopened), (1024, log.consumers()?));
     Ok(())
 }
+
+/// A file that has lost a consumer must not read as one that never had it.
+#[test]
+fn an_emptied_zeroed_or_shortened_file_is_damaged_until_a_repair() -> Result<()> {
+    type Damage = fn(&mut Vec<u8>);
+    let damages: [(Damage, usize); 7] = [
+        (Vec::clear, 0),
+        (|it| it.fill(0), 0),
+        (|it| it[..8192].fill(0), 2),
+        (|it| it[8192..].fill(0), 8),
+        (|it| it.truncate(8192), 8),
+        (|it| it.truncate(8192 + 512), 9),
+        (|it| it.truncate(512), 1),
+    ];
+    for (case, (damage, kept)) in damages.into_iter().enumerate() {
+        let disk = disk_with_ten_consumers(damage)?;
+        let log = Log::open_on(disk.clone(), queue())?;
+        assert!(has_kind(&log.consumer("0"), io::ErrorKind::InvalidData));
+        log.enforce_retention()?;
+        assert_eq!(log.lowest_offset(), Offset(0), "{case}");
+        assert_eq!(log.verify()?.damaged_files, [FILE], "{case}");
+        log.close()?;
+
+        assert_eq!(Log::plan_repair_on(disk.clone(), queue())?.files, [FILE]);
+        assert_eq!(Log::repair_on(disk.clone(), queue())?.files, [FILE]);
+        let log = Log::open_on(disk, queue())?;
+        assert!(log.verify()?.is_sound(), "{case}");
+        assert_eq!(log.consumers()?.len(), kept, "{case}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_zeroed_block_loses_no_consumer() -> Result<()> {
+    for start in (0..4 * 4096).step_by(4096) {
+        let zero = |it: &mut Vec<u8>| it[start..].iter_mut().take(4096).for_each(|it| *it = 0);
+        let log = Log::open_on(disk_with_ten_consumers(zero)?, queue())?;
+        assert_eq!(log.consumers()?.len(), 10, "{start}");
+    }
+    Ok(())
+}
+
+/// The block may have the last commit.
+#[test]
+fn an_unreadable_block_keeps_a_writer_out_until_a_repair() -> Result<()> {
+    for start in (0..4 * 4096).step_by(4096) {
+        let disk = disk_with_ten_consumers(|_| ())?;
+        disk.fail_reads(FILE, start..start + 1);
+        let refusal = Log::open_on(disk.clone(), queue()).unwrap_err().to_string();
+        assert!(refusal.contains(FILE) && refusal.contains("repair"));
+        assert_eq!(Log::repair_on(disk.clone(), queue())?.files, [FILE]);
+        assert_eq!(Log::open_on(disk, queue())?.consumers()?.len(), 10);
+    }
+    let disk = disk_with_ten_consumers(|_| ())?;
+    let contents = disk.get(FILE);
+    disk.fail_reads(FILE, 0..8192);
+    assert!(Log::repair_on(disk.clone(), queue()).is_err());
+    assert_eq!(disk.get(FILE), contents);
+    Ok(())
+}
+
+/// Returns a closed queue whose consumers have never committed, after `change` was applied to their file.
+fn disk_with_ten_consumers(change: impl FnOnce(&mut Vec<u8>)) -> Result<FaultBackend> {
+    let (disk, log) = log_of(10, queue())?;
+    (0..10).try_for_each(|n| log.consumer(&n.to_string()).map(drop))?;
+    log.close()?;
+    let mut contents = disk.get(FILE).unwrap();
+    change(&mut contents);
+    let file = disk.open(FILE, Access::Write).unwrap();
+    (file.set_len(0).and_then(|()| file.write_at(&contents, 0))).unwrap();
+    Ok(disk)
+}

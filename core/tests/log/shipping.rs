@@ -242,7 +242,7 @@ fn one_damaged_slot_is_harmless_and_two_are_reported() -> Result<()> {
         files.insert(FILE, state);
         match open(&files).ship_to(&orders) {
             Err(e) => assert!(
-                damaged.len() == 2 && e.to_string().contains("remove it"),
+                damaged.len() == 2 && e.to_string().contains("repair the log"),
                 "{e}"
             ),
             Ok(_) => assert_eq!((damaged.len(), values(&orders).concat()), (1, "abc".into())),

@@ -12,7 +12,10 @@ use crate::{
     Damaged, Error, Gap, GapCause, Log, Offset, Options, Result,
     error::BoxedError,
     file_names::damaged_name,
-    log::shared::recover::{OpenedLog, open_to_inspect, open_to_write},
+    log::{
+        files::{damaged_files, repair_files},
+        shared::recover::{Listing, OpenedLog, open_to_inspect, open_to_write},
+    },
     memory,
     report::{Damage, IndexState, Report, SegmentReport},
     segment::{
@@ -35,6 +38,10 @@ pub struct Repair {
     pub rewritten: Vec<Offset>,
     /// The bases of new segments that hold nothing but a gap, in place of lost records.
     pub made: Vec<Offset>,
+    /// The names of the other files that were damaged or missing, and were written again. A consumer whose cursor was
+    /// damaged is gone, and an outbox ships its records again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<String>,
 }
 
 /// A range of consecutive offsets whose records are lost.
@@ -96,10 +103,10 @@ pub struct Kept {
 }
 
 impl Repair {
-    /// Returns whether no record is lost and no bytes are removed.
+    /// Returns whether no record is lost, no bytes are removed, and no other file is damaged.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.lost.is_empty() && self.set_aside.is_empty()
+        self.lost.is_empty() && self.set_aside.is_empty() && self.files.is_empty()
     }
 
     /// Returns the number of lost offsets.
@@ -215,8 +222,7 @@ impl<B: Backend> Log<B> {
             // does not check them.
             repairing.repair = Repair::default();
             repairing.each(&found.sealed, last, Repairing::repair_segment)?;
-            backend.release();
-            return Ok(repairing.repair);
+            return repairing.finish();
         }
         let planned = std::mem::take(&mut repairing.repair);
         repairing.found = planned.lost;
@@ -234,8 +240,7 @@ impl<B: Backend> Log<B> {
         let next = opened.active.base();
         repairing.each(&opened.sealed, next, Repairing::repair_segment)?;
         opened.active.close()?;
-        backend.release();
-        Ok(repairing.repair)
+        repairing.finish()
     }
 
     /// Returns what `Log::repair_on` would change, and changes nothing. The caller must ensure that no one else writes
@@ -248,6 +253,7 @@ impl<B: Backend> Log<B> {
         let mut repairing = Repairing::begin(&backend, &options)?;
         let found = repairing.inspect()?;
         repairing.plan(&found)?;
+        repairing.repair.files = damaged_files(&backend, Listing::now(&backend)?.bases())?;
         backend.release();
         Ok(repairing.repair)
     }
@@ -277,6 +283,13 @@ impl<'a, B: Backend> Repairing<'a, B> {
             last_sealed: None,
             sound: BTreeMap::new(),
         })
+    }
+
+    /// Repairs the state files, and lets other writers in.
+    fn finish(mut self) -> Result<Repair> {
+        self.repair.files = repair_files(self.backend, Listing::now(self.backend)?.bases())?;
+        self.backend.release();
+        Ok(self.repair)
     }
 
     /// Opens the log without changing it.

@@ -5,9 +5,12 @@ use std::{ops::RangeInclusive, sync::Arc};
 use crate::{
     Log, Offset, Result,
     error::BoxedError,
-    log::shared::{
-        retries::Retries,
-        segments::{SegmentEntry, SegmentList},
+    log::{
+        files::damaged_files,
+        shared::{
+            retries::Retries,
+            segments::{SegmentEntry, SegmentList},
+        },
     },
     memory,
     report::{Report, SegmentReport},
@@ -18,7 +21,7 @@ use crate::{
 
 /// # Verifying
 impl<B: Backend> Log<B> {
-    /// Checks every byte of every segment, and changes nothing. Appends wait only while the last segments,
+    /// Checks every byte of every segment, and the other files such as that of the consumers. Changes nothing. Appends wait only while the last segments,
     /// which are not sealed yet, are checked, or if the size limit has no room for their next segment. Skips segments
     /// that are removed from the front in the meantime.
     ///
@@ -46,11 +49,14 @@ impl<B: Backend> Log<B> {
         seen: &mut dyn FnMut(&SegmentReport),
     ) -> Result<Report, BoxedError> {
         self.shared.status.check_owner()?;
-        if self.shared.status.is_read_only() {
-            self.verify_beside_writer(checker, seen)
+        let mut report = if self.shared.status.is_read_only() {
+            self.verify_beside_writer(checker, seen)?
         } else {
-            self.verify_writable(checker, seen).await
-        }
+            self.verify_writable(checker, seen).await?
+        };
+        let list = self.shared.segments.list_owned();
+        report.damaged_files = damaged_files(self.shared.directory.backend(), list.bases())?;
+        Ok(report)
     }
 
     fn verify_segment(&self, &(base, place): &SegmentLocator) -> Result<SegmentReport, BoxedError> {

@@ -12,6 +12,7 @@ use std::{
 };
 
 use self::table::{Entry, Table};
+pub(crate) use self::table::{FILE_BYTES_MAX, for_copy, is_intact, repaired};
 pub use self::{claims::Claims, table::Progress};
 use super::{
     cursor::{Cursor, CursorFile},
@@ -72,9 +73,8 @@ impl<B: Backend> Consumers<B> {
     /// Reads the cursors of a log that is being opened for writing.
     pub(crate) fn load(&self) -> Result<(), BoxedError> {
         self.outbox.load()?;
-        let contents = self.file.read(self.directory.backend())?;
-        self.file.set_exists(!contents.is_empty());
-        lock(&self.cursors).table = Table::decode(&contents);
+        let table = self.read_table()?;
+        lock(&self.cursors).table = table;
         // The log is shorter than a cursor if it has lost records, or a crash has interrupted a reset.
         self.before_truncation(self.segments.list().next_offset())?;
         // Write all used places again: those in the page cache may not be durable, or one of their slots may be damaged.
@@ -93,12 +93,27 @@ impl<B: Backend> Consumers<B> {
         }
     }
 
-    /// Adds a consumer at the lowest offset, unless it exists. The caller keeps removals out.
+    /// Returns `None` if the file is damaged.
+    fn read_table(&self) -> Result<Option<Table>, BoxedError> {
+        let contents = self.file.read(self.directory.backend())?;
+        Ok(contents.map_or_else(|| Some(Table::default()), |it| Table::decode(&it)))
+    }
+
+    /// Durably adds a consumer at the lowest offset, unless it exists. The caller keeps removals out.
     pub(crate) fn add(&self, name: &str) -> Result<(), BoxedError> {
-        self.change(|table| match table.find(name) {
-            Some(_) => Ok(()),
-            None => table.add(name, self.segments.list().lowest()),
-        })
+        let allocated = self.change(|table| match table.find(name) {
+            Some(_) => Ok(table.allocated()),
+            None => (table.add(name, self.segments.list().lowest())).map(|()| table.allocated()),
+        })?;
+        self.store()?;
+        // Let the first place tell of a new one, so that its loss is noticed.
+        self.change(|table| {
+            if table.allocated() > allocated {
+                table.0[0].writes_due = 2;
+            }
+            Ok(())
+        })?;
+        self.store()
     }
 
     /// Returns the progress of a consumer that was added and stored.
@@ -191,10 +206,12 @@ impl<B: Backend> Consumers<B> {
 
     fn store_round(&self, mut cursors: MutexGuard<'_, Cursors>) -> Result<(), BoxedError> {
         let (mut slots, mut written) = (Vec::new(), Vec::new());
+        let allocated = cursors.table.as_ref().map_or(0, Table::allocated);
+        let is_new = (cursors.table.iter().flat_map(|it| &it.0)).all(|it| it.cursor.is_new());
         let entries = cursors.table.iter_mut().flat_map(|it| &mut it.0);
         for (place, entry) in entries.enumerate().filter(|it| it.1.writes_due > 0) {
             entry.writes_due -= 1;
-            slots.push(entry.slot(&self.file, place));
+            slots.push(entry.slot(&self.file, place, allocated));
             written.push((place, entry.cursor));
         }
         cursors.is_storing = true;
@@ -204,7 +221,7 @@ impl<B: Backend> Consumers<B> {
             true => Ok(()),
             false => self.directory.write_retryable(|backend| {
                 self.segments.check_in_place()?;
-                self.file.write(backend, &slots)
+                self.file.write(backend, &slots, is_new)
             }),
         };
         let mut cursors = lock(&self.cursors);
@@ -240,32 +257,30 @@ impl<B: Backend> Consumers<B> {
 
     fn with_table<T>(&self, ask: impl FnOnce(&mut Table) -> T) -> Result<T, BoxedError> {
         let answer = match self.directory.status().is_read_only() {
-            true => (Table::decode(&self.file.read(self.directory.backend())?).as_mut()).map(ask),
+            true => self.read_table()?.as_mut().map(ask),
             false => lock(&self.cursors).table.as_mut().map(ask),
         };
         answer.ok_or_else(|| self.damaged())
     }
 
     fn damaged(&self) -> BoxedError {
-        let advice = "it is damaged; close the log and remove the file, and each consumer begins again at the oldest record";
+        let advice = "it is damaged; close the log and repair it, and each lost consumer begins again at the oldest record";
         let damaged = io::Error::new(io::ErrorKind::InvalidData, advice);
         self.file.failed("read", self.directory.backend(), damaged)
     }
 }
 
-/// Returns the names and contents of the files with cursors, for a copy of the log that ends at `end`.
+/// Returns the names and contents of the state files, for a copy of the log that ends at `end`.
 #[cfg(not(target_family = "wasm"))]
 pub(crate) fn files_for_copy(
     backend: &impl Backend,
     end: Offset,
 ) -> Result<Vec<(&'static str, Vec<u8>)>, BoxedError> {
-    let consumers = table::for_copy(Table::file().read(backend)?, end);
-    // Opening the copy lowers the outbox's cursor.
-    let outbox = super::outbox::OutboxState::file().read(backend)?;
-    let files = crate::file_names::CURSOR_FILES
-        .into_iter()
-        .zip([consumers, outbox]);
-    Ok(files.filter(|it| !it.1.is_empty()).collect())
+    let mut files = Vec::new();
+    for file in (crate::log::STATE_FILES.iter()).filter(|it| !it.marks_compression) {
+        files.extend(file.for_copy(backend, end)?.map(|it| (file.name, it)));
+    }
+    Ok(files)
 }
 
 /// Ends a round of writes when it is dropped, even in a panic.

@@ -11,11 +11,9 @@ use crate::{
     Error, Offset, Result,
     error::BoxedError,
     file_names::CUT_SUFFIX,
+    log::files::read_whole,
     segment::sync_directory,
-    storage::{
-        Access, Backend, BackendFile,
-        unreadable::{read_around, unreadable},
-    },
+    storage::{Access, Backend, BackendFile, replace::write_cut_copy},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
@@ -60,6 +58,11 @@ impl Cursor {
         }
     }
 
+    /// Returns whether no slot was written yet.
+    pub(crate) fn is_new(self) -> bool {
+        self.writes == 0
+    }
+
     /// Returns whether both slots were written.
     pub(crate) fn is_allocated(self) -> bool {
         self.writes >= 2
@@ -102,6 +105,15 @@ pub(crate) struct Slot {
     pub(crate) bytes: Vec<u8>,
 }
 
+impl Slot {
+    /// Writes the slot into the `contents` of its file.
+    pub(crate) fn put_into(&self, contents: &mut Vec<u8>) {
+        let end = self.position + self.bytes.len();
+        contents.resize(contents.len().max(end), 0);
+        contents[self.position..end].copy_from_slice(&self.bytes);
+    }
+}
+
 /// A file with numbered places, each for one cursor.
 #[derive(Debug)]
 pub(crate) struct CursorFile {
@@ -118,7 +130,7 @@ impl CursorFile {
             name,
             slot_bytes,
             places_max,
-            is_name_unsynced: true.into(),
+            is_name_unsynced: false.into(),
         }
     }
 
@@ -151,39 +163,37 @@ impl CursorFile {
         Slot { position, bytes }
     }
 
-    /// Returns the file's contents, or nothing if it is missing. A bad sector reads as invalid slots. But if both slots
-    /// of a cursor cannot be read, this fails, because the disk may deliver them later.
-    pub(crate) fn read(&self, backend: &impl Backend) -> Result<Vec<u8>, BoxedError> {
-        let read = || {
-            let file = backend.open(self.name, Access::Read)?;
-            let bytes_max = self.position(self.places_max);
-            let bytes = usize::try_from(file.len()?).map_or(bytes_max, |it| it.min(bytes_max));
-            let mut contents = vec![0; bytes];
-            let mut bad = Vec::new();
-            let bytes = read_around(&file, &mut contents, 0, |at| {
-                bad.push(at / (2 * BLOCK_BYTES as u64))
-            })?;
-            if bad.array_windows().any(|[a, b]| a == b) {
-                return Err(unreadable());
-            }
-            contents.truncate(bytes);
-            io::Result::Ok(contents)
-        };
-        match read() {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            read => read.map_err(|e| self.failed("read", backend, e)),
-        }
+    /// Returns the file's contents, or `None` if it is missing.
+    pub(crate) fn read(&self, backend: &impl Backend) -> Result<Option<Vec<u8>>, BoxedError> {
+        read_whole(backend, self.name, self.position(self.places_max))
     }
 
     /// Makes the slots durable, with one sync. Only one thread at a time may call this.
-    pub(crate) fn write<B: Backend>(&self, backend: &B, slots: &[Slot]) -> Result<(), BoxedError> {
-        let file = self.open_unshared(backend);
-        let file = file.map_err(|e| self.failed("open", backend, e))?;
-        for slot in slots {
-            let written = file.write_at(&slot.bytes, slot.position as u64);
-            written.map_err(|e| self.failed("write", backend, e))?;
-        }
-        file.sync().map_err(|e| self.failed("sync", backend, e))?;
+    ///
+    /// If the file `is_new`, because none of its cursors was written yet, it gets its name only afterwards. So no crash
+    /// leaves a file without a valid slot, and such a file is damaged.
+    pub(crate) fn write<B: Backend>(
+        &self,
+        backend: &B,
+        slots: &[Slot],
+        is_new: bool,
+    ) -> Result<(), BoxedError> {
+        let fill = |file: B::File| {
+            (slots.iter()).try_for_each(|it| file.write_at(&it.bytes, it.position as u64))?;
+            file.sync()
+        };
+        let written = match is_new {
+            true => write_cut_copy(backend, self.name, fill).and_then(|_| self.take_copy(backend)),
+            false => self.open_unshared(backend).and_then(fill),
+        };
+        let written = match written {
+            // A backend need not be able to rename.
+            Err(e) if is_new && e.kind() == io::ErrorKind::Unsupported => {
+                backend.open(self.name, Access::Create).and_then(fill)
+            }
+            written => written,
+        };
+        written.map_err(|e| self.failed("write", backend, e))?;
         if self.is_name_unsynced.load(Relaxed) {
             sync_directory(backend)?;
             self.is_name_unsynced.store(false, Relaxed);
@@ -191,22 +201,22 @@ impl CursorFile {
         Ok(())
     }
 
-    /// Records that the file was found when the log was opened, which has synced the directory, or that it was removed.
-    pub(crate) fn set_exists(&self, exists: bool) {
-        self.is_name_unsynced.store(!exists, Relaxed);
-    }
-
     /// Opens the file for writing. If it has another hard link, as after `cp -al`, first replaces it by a copy.
     fn open_unshared<B: Backend>(&self, backend: &B) -> io::Result<B::File> {
-        let file = backend.open(self.name, Access::Create)?;
+        let file = backend.open(self.name, Access::Write)?;
         if !(file.is_shared()? && backend.copy_for_cut(self.name, file.len()?)?) {
             return Ok(file);
         }
         drop(file);
-        self.is_name_unsynced.store(true, Relaxed);
-        // Do not use `Backend::cut`. It may replace a file in several steps, which recovery completes only for segments.
-        backend.rename(&format!("{}{CUT_SUFFIX}", self.name), self.name)?;
+        self.take_copy(backend)?;
         backend.open(self.name, Access::Write)
+    }
+
+    /// Replaces the file by its synced copy.
+    fn take_copy(&self, backend: &impl Backend) -> io::Result<()> {
+        self.is_name_unsynced.store(true, Relaxed);
+        // Do not use `replace`. It may take several steps, which recovery completes only for segments.
+        backend.rename(&format!("{}{CUT_SUFFIX}", self.name), self.name)
     }
 
     /// Returns the error of a failed step. The other slots are intact, so the step can be repeated.

@@ -9,6 +9,7 @@ pub use self::source::{Receipt, SourceId};
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 pub(crate) use self::state::OUTBOX_BYTES;
 pub(super) use self::state::OutboxState;
+pub(crate) use self::state::{FILE_BYTES, is_intact, unshipped_from};
 use super::{cursor::Cursor, directory::Directory, segments::Segments, subscribers::Postponed};
 use crate::{
     Error, Offset, Result,

@@ -5,10 +5,12 @@ use crate::{
     error::BoxedError,
     file_names::{CONSUMERS_FILE, OUTBOX_FILE},
     log::shared::cursor::{Cursor, CursorFile, Slot, take_number},
+    storage::{unreadable::STAND_IN, zeros},
 };
 
 const SLOT_BYTES: usize = 512;
 const CONSUMERS_MAX: usize = 1024;
+pub(crate) const FILE_BYTES_MAX: usize = 2 * SLOT_BYTES * CONSUMERS_MAX;
 const NAME_BYTES_MAX: usize = u8::MAX as usize;
 
 /// How far a consumer has read.
@@ -67,33 +69,41 @@ impl Entry {
         (self.name, self.writes_due) = (name.to_owned(), 2);
     }
 
-    pub(super) fn slot(&self, file: &CursorFile, place: usize) -> Slot {
+    /// Encodes the next write, in a table of which the first `allocated` places have both slots.
+    pub(super) fn slot(&self, file: &CursorFile, place: usize, allocated: usize) -> Slot {
         let mut rest = self.passed.0.to_be_bytes().to_vec();
         rest.push(self.name.len().to_le_bytes()[0]);
         rest.extend_from_slice(self.name.as_bytes());
+        rest.extend((allocated as u64).to_be_bytes());
         file.slot(place, self.cursor, &rest)
     }
 
-    /// Returns `None` if the place is damaged.
-    fn decode(slots: [&[u8]; 2]) -> Option<Self> {
+    /// Returns `None` if the place is damaged. Another slot may show that it `was_allocated`.
+    fn decode(slots: [&[u8]; 2], was_allocated: bool) -> Option<Self> {
         let valid = slots.into_iter().filter_map(Self::decode_slot);
-        let newest = valid.max_by_key(|it| it.cursor.recency());
+        let newest = valid.map(|it| it.0).max_by_key(|it| it.cursor.recency());
         // A creation writes the second slot only after the first was synced.
-        let is_unfinished = slots[1].iter().all(|&byte| byte == 0)
-            && newest.as_ref().is_none_or(|it| !it.cursor.is_allocated());
-        is_unfinished.then(Self::default).or(newest)
+        let [is_first_blank, is_second_blank] = slots.map(zeros::all);
+        let is_free = match &newest {
+            Some(newest) => is_second_blank && !newest.cursor.is_allocated(),
+            None => is_second_blank || is_first_blank && slots[1].iter().all(|&it| it == STAND_IN),
+        };
+        (is_free && !was_allocated).then(Self::default).or(newest)
     }
 
-    fn decode_slot(slot: &[u8]) -> Option<Self> {
+    /// Returns the entry in a slot, and how many places were allocated when it was written.
+    fn decode_slot(slot: &[u8]) -> Option<(Self, u64)> {
         let (cursor, rest) = Cursor::decode(slot)?;
         let (passed, rest) = take_number(rest)?;
         let (&name_bytes, rest) = rest.split_first()?;
-        Some(Self {
-            name: str::from_utf8(rest.get(..name_bytes.into())?).ok()?.into(),
+        let (name, rest) = rest.split_at_checked(name_bytes.into())?;
+        let entry = Self {
+            name: str::from_utf8(name).ok()?.into(),
             cursor,
             passed: Offset(passed).max(cursor.offset),
             writes_due: 0,
-        })
+        };
+        Some((entry, take_number(rest)?.0))
     }
 }
 
@@ -106,9 +116,9 @@ impl Table {
         CursorFile::new(CONSUMERS_FILE, SLOT_BYTES, CONSUMERS_MAX)
     }
 
-    /// Returns `None` if a consumer is lost, because both of its slots are damaged.
+    /// Returns `None` if a consumer may be lost, because both of its slots are damaged or missing.
     pub(super) fn decode(contents: &[u8]) -> Option<Self> {
-        let entries: Option<Vec<_>> = Self::file().places(contents).map(Entry::decode).collect();
+        let entries: Option<Vec<_>> = Self::decode_places(contents)?.into_iter().collect();
         let mut table = Self::default();
         for mut entry in entries? {
             // A failed creation may have left the name in a second place.
@@ -120,6 +130,37 @@ impl Table {
             table.0.push(entry);
         }
         Some(table)
+    }
+
+    /// Returns each place, unless it is damaged. Returns `None` if no slot is valid.
+    fn decode_places(contents: &[u8]) -> Option<Vec<Option<Entry>>> {
+        let file = Self::file();
+        let slots = file.places(contents).flatten();
+        let allocated = slots.filter_map(Entry::decode_slot).map(|it| it.1).max()?;
+        let places = (0..).zip(file.places(contents));
+        let mut entries = Vec::from_iter(places.map(|(n, it)| Entry::decode(it, n < allocated)));
+        if (entries.len() as u64) < allocated {
+            entries.push(None);
+        }
+        Some(entries)
+    }
+
+    /// Returns how many of the first places have both slots.
+    pub(super) fn allocated(&self) -> usize {
+        let entries = self.0.iter();
+        entries.take_while(|it| it.cursor.is_allocated()).count()
+    }
+
+    /// Returns a file with both slots of each place.
+    fn encode(mut self) -> Vec<u8> {
+        let (file, places, mut contents) = (Self::file(), self.0.len(), Vec::new());
+        for (place, entry) in self.0.iter_mut().enumerate() {
+            for _ in 0..2 {
+                entry.slot(&file, place, places).put_into(&mut contents);
+                entry.cursor.confirm(entry.cursor);
+            }
+        }
+        contents
     }
 
     pub(super) fn consumers(&mut self) -> impl Iterator<Item = &mut Entry> {
@@ -156,26 +197,29 @@ impl Table {
     }
 }
 
-/// Returns the file of consumers for a copy of the log that ends at `end`. `contents` must have been read after the
-/// copy's first offset was known. Consumers that have gone on since then are put back to `end`.
-#[cfg(not(target_family = "wasm"))]
-pub(super) fn for_copy(mut contents: Vec<u8>, end: Offset) -> Vec<u8> {
-    let (file, table) = (Table::file(), Table::decode(&contents).unwrap_or_default());
-    for (place, mut entry) in table.0.into_iter().enumerate() {
+/// Returns whether the contents of a file of consumers have lost none.
+pub(crate) fn is_intact(contents: &[u8]) -> bool {
+    Table::decode(contents).is_some()
+}
+
+/// Returns a file with the consumers that are intact in `contents`.
+pub(crate) fn repaired(contents: &[u8]) -> Vec<u8> {
+    let places = Table::decode_places(contents).unwrap_or_default();
+    let entries = places.into_iter().flatten();
+    Table(entries.filter(|it| !it.name.is_empty()).collect()).encode()
+}
+
+/// Returns the file of consumers for a copy of the log that ends at `end`. Consumers that have gone on since then are
+/// put back to `end`.
+pub(crate) fn for_copy(contents: Vec<u8>, end: Offset) -> Vec<u8> {
+    let is_ahead = |entry: &Entry| entry.cursor.offset > end;
+    let Some(mut table) = Table::decode(&contents).filter(|it| it.0.iter().any(is_ahead)) else {
+        return contents;
+    };
+    for entry in table.0.iter_mut().filter(|it| is_ahead(it)) {
         let Progress { next, passed } = entry.progress();
-        if next <= end {
-            continue;
-        }
-        entry.set(Progress::of(
-            if passed > next { passed } else { end },
-            Some(end),
-        ));
-        for _ in 0..2 {
-            let Slot { position, bytes } = entry.slot(&file, place);
-            contents.resize(contents.len().max(position + SLOT_BYTES), 0);
-            contents[position..][..SLOT_BYTES].copy_from_slice(&bytes);
-            entry.cursor.confirm(entry.cursor);
-        }
+        let passed = if passed > next { passed } else { end };
+        entry.set(Progress::of(passed, Some(end)));
     }
-    contents
+    table.encode()
 }

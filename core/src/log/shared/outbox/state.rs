@@ -19,7 +19,8 @@ use crate::{
 };
 
 /// The file has one cursor, whose slots take a block each.
-pub(crate) const OUTBOX_BYTES: u64 = 2 * BLOCK_BYTES as u64;
+pub(crate) const FILE_BYTES: usize = 2 * BLOCK_BYTES;
+pub(crate) const OUTBOX_BYTES: u64 = FILE_BYTES as u64;
 /// The receipt, and the number of sources.
 const RECEIPT_BYTES: usize = 40;
 const SOURCE_BYTES: usize = 24;
@@ -61,7 +62,7 @@ impl OutboxState {
         }
     }
 
-    pub(crate) fn file() -> CursorFile {
+    fn file() -> CursorFile {
         CursorFile::new(OUTBOX_FILE, BLOCK_BYTES, 1)
     }
 
@@ -70,22 +71,25 @@ impl OutboxState {
         backend: &B,
     ) -> Result<Result<Option<Self>, BoxedError>, BoxedError> {
         let file = Self::file();
-        let contents = file.read(backend)?;
-        let states = file.places(&contents).flatten().filter_map(Self::decode);
-        Ok(match states.max_by_key(|it| it.cursor.recency()) {
-            // The second slot is written only after the first was synced, so no crash leaves both invalid.
-            None if contents.len() > BLOCK_BYTES => {
-                let advice = "it is damaged; remove it, and the records that the log still has are shipped again as new ones";
-                let damaged = io::Error::new(io::ErrorKind::InvalidData, advice);
-                Err(file.failed("read", backend, damaged))
-            }
-            // The first slot may not be durable yet, so write it again before the second.
-            Some(mut state) if contents.len() <= BLOCK_BYTES => {
-                state.cursor = Cursor::new(state.cursor.offset);
-                Ok(Some(state))
-            }
-            newest => Ok(newest.inspect(|it| it.file.set_exists(true))),
-        })
+        let Some(contents) = file.read(backend)? else {
+            return Ok(Ok(None));
+        };
+        let Some(mut state) = Self::newest_in(&contents) else {
+            let advice = "it is damaged; repair the log, and the records that it still has are shipped again as new ones";
+            let damaged = io::Error::new(io::ErrorKind::InvalidData, advice);
+            return Ok(Err(file.failed("read", backend, damaged)));
+        };
+        // The first slot may not be durable yet, so write it again before the second.
+        if contents.len() <= BLOCK_BYTES {
+            state.cursor = Cursor::new(state.cursor.offset);
+        }
+        Ok(Ok(Some(state)))
+    }
+
+    fn newest_in(contents: &[u8]) -> Option<Self> {
+        let file = Self::file();
+        let states = file.places(contents).flatten().filter_map(Self::decode);
+        states.max_by_key(|it| it.cursor.recency())
     }
 
     pub(crate) fn receipt(&self) -> Option<Receipt> {
@@ -180,7 +184,8 @@ impl OutboxState {
         let rest = self.encode();
         // After a failure the slot may or may not have this state, so the next `store` must write it in any case.
         self.stored = None;
-        (self.file).write(backend, &[self.file.slot(0, self.cursor, &rest)])?;
+        let slot = self.file.slot(0, self.cursor, &rest);
+        (self.file).write(backend, &[slot], self.cursor.is_new())?;
         self.cursor.confirm(self.cursor);
         self.stored = Some((self.cursor.offset, rest));
         Ok(())
@@ -217,6 +222,17 @@ impl OutboxState {
         let receipt = (source != NO_SOURCE).then_some(Receipt { source, last });
         is_valid.then(|| Self::new(sources, cursor, receipt))
     }
+}
+
+/// Returns whether the contents of an outbox's file have a valid state.
+pub(crate) fn is_intact(contents: &[u8]) -> bool {
+    OutboxState::newest_in(contents).is_some()
+}
+
+/// Returns the contents of the file of an outbox that has shipped none of the records from `lowest` on.
+pub(crate) fn unshipped_from(lowest: Offset) -> Vec<u8> {
+    let state = OutboxState::create(lowest, Clock::default());
+    state.file.slot(0, state.cursor, &state.encode()).bytes
 }
 
 /// Returns a random id. The time tells apart processes that were forked, or resumed from one image.

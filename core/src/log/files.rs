@@ -1,0 +1,282 @@
+//! The table of a log's files. Every tool that checks, copies, counts, repairs or removes them derives from it, so a new
+//! file needs only a row in [`STATE_FILES`]. `FORMAT.md`, "Files", describes them.
+
+use std::io;
+
+use super::shared::{consumers, outbox};
+use crate::{
+    Error, Offset, Result,
+    error::BoxedError,
+    file_names::{
+        COMPRESSED_FORMAT, CONSUMERS_FILE, CUT_SUFFIX, FORMAT_FILE, OUTBOX_FILE, SNAPSHOT_FILES,
+        cut_name, index_base, is_garbage, is_set_aside, replacement_target, rewritten_to,
+        store_base,
+    },
+    memory,
+    segment::{remove_file, sync_directory},
+    storage::{
+        Access, Backend, BackendFile,
+        compressed::Compressed,
+        if_exists,
+        replace::write_cut_copy,
+        unreadable::{read_around, unreadable},
+    },
+};
+
+/// What a file in a log's directory is to the log.
+#[derive(Clone, Copy, Debug)]
+pub enum FileKind {
+    /// The records of the segment with this base. Copied, counted, and checked and repaired record by record.
+    Store(Offset),
+    /// The index of the segment with this base. Copied and counted, and rebuilt from the store.
+    Index(Offset),
+    /// A small file that is read, checked and copied as a whole. Counted.
+    State(&'static StateFile),
+    /// Left by an unfinished change. Never copied, and opening the log for writing removes or completes it.
+    Temporary,
+    /// Bytes that a repair has kept. Never copied, and removed with their segment.
+    SetAside,
+    /// Says something about the directory and not about the log: a lock, or the mark or manifest of a copy.
+    Marker,
+}
+
+/// A small file with state of the log.
+#[derive(Debug)]
+pub struct StateFile {
+    /// The file's name.
+    pub name: &'static str,
+    /// What a repair of the file loses, for a message.
+    pub loses: &'static str,
+    /// No more of the file is read.
+    pub(crate) bytes_max: usize,
+    /// Returns whether these contents are usable. A crash never leaves others.
+    pub(crate) is_intact: fn(&[u8]) -> bool,
+    /// Whether a log with compressed segments is damaged without the file.
+    pub(crate) marks_compression: bool,
+    /// Returns the contents for a copy of the log that ends at this offset.
+    pub(crate) for_copy: fn(Vec<u8>, Offset) -> Vec<u8>,
+    /// Returns what replaces damaged contents in a log that begins at this offset. No bytes mean no file.
+    pub(crate) repaired: fn(&[u8], Offset) -> Vec<u8>,
+}
+
+/// All state files, in the order in which a copy gets them. A removal goes the other way.
+pub static STATE_FILES: &[StateFile] = &[
+    StateFile {
+        name: FORMAT_FILE,
+        loses: "nothing",
+        bytes_max: COMPRESSED_FORMAT.len() + 1,
+        is_intact: |contents| contents == COMPRESSED_FORMAT,
+        marks_compression: true,
+        for_copy: |_, _| COMPRESSED_FORMAT.to_vec(),
+        repaired: |_, _| COMPRESSED_FORMAT.to_vec(),
+    },
+    StateFile {
+        name: CONSUMERS_FILE,
+        loses: "the consumers whose cursors are damaged; each begins again at the oldest record, and until it is opened, \
+                a queue keeps no records for it",
+        bytes_max: consumers::FILE_BYTES_MAX,
+        is_intact: consumers::is_intact,
+        marks_compression: false,
+        for_copy: consumers::for_copy,
+        repaired: |contents, _| consumers::repaired(contents),
+    },
+    StateFile {
+        name: OUTBOX_FILE,
+        loses: "which records were shipped; those that the log still has are shipped again as new ones",
+        bytes_max: outbox::FILE_BYTES,
+        is_intact: outbox::is_intact,
+        marks_compression: false,
+        // Opening the copy lowers the cursor.
+        for_copy: |contents, _| contents,
+        repaired: |_, lowest| outbox::unshipped_from(lowest),
+    },
+];
+
+impl FileKind {
+    /// Returns the kind of the file with this name, or `None` if it is nothing of a log.
+    #[must_use]
+    pub fn of(name: &str) -> Option<Self> {
+        let state = |name: &str| STATE_FILES.iter().find(|it| it.name == name);
+        let is_temporary = || {
+            (cut_name(name).or_else(|| rewritten_to(name))).is_some()
+                || replacement_target(name).is_some()
+                || name.strip_suffix(CUT_SUFFIX).and_then(state).is_some()
+                || is_garbage(name)
+        };
+        let is_marker = || {
+            SNAPSHOT_FILES.contains(&name)
+                || matches!(
+                    name,
+                    "proglog.lock" | "proglog.probe" | "proglog.unfinished"
+                )
+        };
+        (store_base(name).map(Self::Store))
+            .or_else(|| index_base(name).map(Self::Index))
+            .or_else(|| state(name).map(Self::State))
+            .or_else(|| is_temporary().then_some(Self::Temporary))
+            .or_else(|| is_set_aside(name).then_some(Self::SetAside))
+            .or_else(|| is_marker().then_some(Self::Marker))
+    }
+
+    /// Returns whether a copy of the log has the file, and a size limit counts it.
+    #[must_use]
+    pub fn is_copied(self) -> bool {
+        matches!(self, Self::Store(_) | Self::Index(_) | Self::State(_))
+    }
+}
+
+impl StateFile {
+    /// Returns whether these contents of the file are usable.
+    #[must_use]
+    pub fn is_intact(&self, contents: &[u8]) -> bool {
+        (self.is_intact)(contents)
+    }
+
+    /// Returns the file's contents for a copy of the log that ends at `end`, or `None` if the log has no such file. Call
+    /// it once the copy has its first segment, so that no cursor lies in those that a queue has removed meanwhile.
+    /// Damaged contents stay damaged.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Io`].
+    pub fn for_copy(&self, backend: &impl Backend, end: Offset) -> Result<Option<Vec<u8>>> {
+        Ok(self.read(backend)?.map(|it| (self.for_copy)(it, end)))
+    }
+
+    /// Returns the file's contents, or `None` if it is missing. Fails if any of it cannot be read.
+    pub(crate) fn read(&self, backend: &impl Backend) -> Result<Option<Vec<u8>>, BoxedError> {
+        read_whole(backend, self.name, self.bytes_max)
+    }
+
+    /// Durably replaces or creates the file. A crash leaves the old contents or the new ones.
+    pub(crate) fn replace<B: Backend>(
+        &self,
+        backend: &B,
+        contents: &[u8],
+    ) -> Result<(), BoxedError> {
+        let fill = |file: B::File| {
+            file.write_at(contents, 0)?;
+            // In a browser, the file could otherwise end in zeros after a kill.
+            file.set_len(contents.len() as u64)?;
+            file.sync()
+        };
+        // Rename in one step, because recovery completes a replacement in several steps only for segments.
+        let renamed = write_cut_copy(backend, self.name, fill)
+            .and_then(|_| backend.rename(&format!("{}{CUT_SUFFIX}", self.name), self.name));
+        let path = || format!("{}/{}", backend.name(), self.name);
+        renamed.map_err(|e| Error::io("replace", path(), e).unchanged())?;
+        sync_directory(backend)
+    }
+
+    /// Returns what a repair puts in the file's place, or `None` if it needs none. `bases` are those of the log's segments.
+    fn plan_repair(
+        &self,
+        backend: &impl Backend,
+        bases: &[Offset],
+    ) -> Result<Option<Vec<u8>>, BoxedError> {
+        let read = || read_readable(backend, self.name, self.bytes_max);
+        let contents = match read()? {
+            // Look again afterwards, because a writer in another process may have begun to compress.
+            None if self.marks_compression && has_compressed(backend, bases)? => match read()? {
+                Some(_) => return Ok(None),
+                None => Vec::new(),
+            },
+            None => return Ok(None),
+            Some((contents, true)) if self.is_intact(&contents) => return Ok(None),
+            // Give up nothing that the disk may deliver later.
+            Some((contents, false)) if !self.is_intact(&contents) && !self.marks_compression => {
+                return Err(cannot_read(backend, self.name));
+            }
+            Some((contents, false)) if self.is_intact(&contents) => {
+                return Ok(Some(contents));
+            }
+            Some((contents, _)) => contents,
+        };
+        let lowest = bases.first().copied().unwrap_or_default();
+        Ok(Some((self.repaired)(&contents, lowest)))
+    }
+}
+
+/// Returns the names of the state files that are damaged, or missing although the segments at `bases` need them.
+pub(crate) fn damaged_files(
+    backend: &impl Backend,
+    bases: &[Offset],
+) -> Result<Vec<String>, BoxedError> {
+    let mut damaged = Vec::new();
+    for file in STATE_FILES {
+        damaged.extend(file.plan_repair(backend, bases)?.map(|_| file.name.into()));
+    }
+    Ok(damaged)
+}
+
+/// Durably replaces or removes the [`damaged_files`], and returns their names.
+pub(crate) fn repair_files(
+    backend: &impl Backend,
+    bases: &[Offset],
+) -> Result<Vec<String>, BoxedError> {
+    let mut repaired = Vec::new();
+    for file in STATE_FILES {
+        match file.plan_repair(backend, bases)?.as_deref() {
+            None => continue,
+            Some([]) => remove_file(backend, file.name).and_then(|()| sync_directory(backend))?,
+            Some(contents) => file.replace(backend, contents)?,
+        }
+        repaired.push(file.name.into());
+    }
+    Ok(repaired)
+}
+
+/// Returns up to `bytes_max` bytes of a file, or `None` if it is missing. Fails if any of them cannot be read.
+pub(crate) fn read_whole(
+    backend: &impl Backend,
+    name: &str,
+    bytes_max: usize,
+) -> Result<Option<Vec<u8>>, BoxedError> {
+    match read_readable(backend, name, bytes_max)? {
+        Some((_, false)) => Err(cannot_read(backend, name)),
+        read => Ok(read.map(|(contents, _)| contents)),
+    }
+}
+
+/// Like [`read_whole`], but replaces unreadable bytes, and also returns whether there were none.
+fn read_readable(
+    backend: &impl Backend,
+    name: &str,
+    bytes_max: usize,
+) -> Result<Option<(Vec<u8>, bool)>, BoxedError> {
+    let read = |file: &_| {
+        let bytes = usize::try_from(BackendFile::len(file)?).unwrap_or(bytes_max);
+        let (mut contents, mut is_readable) = (memory::zeroed(bytes.min(bytes_max))?, true);
+        let bytes = read_around(file, &mut contents, 0, |_| is_readable = false)?;
+        contents.truncate(bytes);
+        Ok((contents, is_readable))
+    };
+    let read = match if_exists(backend.open(name, Access::Read)) {
+        // A directory with this name is nothing of the log.
+        Err(e) if e.kind() == io::ErrorKind::InvalidInput && !is_listed(backend, name) => Ok(None),
+        opened => opened.and_then(|file| file.as_ref().map(read).transpose()),
+    };
+    read.map_err(|e| Error::io("read", format!("{}/{name}", backend.name()), e).unchanged())
+}
+
+fn is_listed(backend: &impl Backend, name: &str) -> bool {
+    (backend.list().ok()).is_none_or(|names| names.iter().any(|it| it == name))
+}
+
+fn cannot_read(backend: &impl Backend, name: &str) -> BoxedError {
+    let advice = "try again; if it stays so, repair the log, or if that fails too, remove the file";
+    let e = io::Error::other(format!("{}; {advice}", unreadable()));
+    Error::io("read", format!("{}/{name}", backend.name()), e).unchanged()
+}
+
+fn has_compressed(backend: &impl Backend, bases: &[Offset]) -> Result<bool, BoxedError> {
+    for &base in bases {
+        match Compressed::open(backend, base).map_err(BoxedError::from) {
+            Ok(Some(_)) => return Ok(true),
+            // A writer may have removed the segment.
+            Err(e) if !e.is_not_found() => return Err(e),
+            _ => {}
+        }
+    }
+    Ok(false)
+}
