@@ -405,6 +405,11 @@ impl Error {
         matches!(self, Self::Corrupt { .. })
     }
 
+    /// Returns whether a record may be intact, and the disk has only failed to deliver it.
+    pub(crate) fn is_unreadable(&self) -> bool {
+        matches!(self, Self::Corrupt { reason, .. } if *reason == Damaged::Unreadable)
+    }
+
     /// Returns whether a record's bytes are missing from the store.
     pub(crate) fn is_missing(&self) -> bool {
         matches!(

@@ -24,7 +24,10 @@ use crate::{
         unreadable::{read_around, unreadable},
         zeros,
     },
-    sync::{Mutex, MutexGuard, OnceLock},
+    sync::{
+        Mutex, MutexGuard, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 /// The maximum length of an index file with exactly one entry. The first entry (offset 0, position 0) is all zeros, so
@@ -75,6 +78,8 @@ pub struct Index<F> {
     maps: bool,
     /// Whether unreadable entries count as wrong ones, which a segment rebuilds, instead of failing the read.
     reads_around: bool,
+    /// Whether a read has failed since the entries were last replaced. They may then look wrong, or too few.
+    was_unreadable: AtomicBool,
     /// The holes that the file had when it was opened. Found when an entry of zeros is first read.
     holes: OnceLock<Holes>,
     /// Positions of the entries that were added after the file was opened.
@@ -170,6 +175,7 @@ impl<F: BackendFile> Index<F> {
             cache: PositionCache::default(),
             maps: true,
             reads_around: true,
+            was_unreadable: false.into(),
             holes: OnceLock::new(),
             recent: Positions::default(),
             writing: Mutex::new(Writing {
@@ -624,6 +630,7 @@ impl<F: BackendFile> Index<F> {
             _ => 0,
         };
         self.opened = n + kept;
+        self.was_unreadable = false.into();
         self.recent = Positions::default();
         self.cache = PositionCache::default();
         self.views = OnceLock::new();
@@ -747,6 +754,11 @@ impl<F: BackendFile> Index<F> {
             }
             position += read as u64;
         }
+    }
+
+    /// Returns whether a read of the file has failed since the entries were last replaced.
+    pub(crate) fn was_unreadable(&self) -> bool {
+        self.was_unreadable.load(Relaxed)
     }
 
     /// Reads the whole file, and returns whether it has a bad sector.
@@ -880,6 +892,9 @@ impl<F: BackendFile> Index<F> {
         };
         let mut is_readable = true;
         let read = read_around(file, buffer, position, |_| is_readable = false);
+        if !is_readable {
+            self.was_unreadable.store(true, Relaxed);
+        }
         let read = if is_readable || self.reads_around {
             read
         } else {

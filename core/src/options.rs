@@ -68,6 +68,10 @@ pub struct Options {
     /// The size of segments, if the size limit has chosen it when the log was opened.
     #[serde(skip)]
     pub(crate) chosen_segment_size: Option<SegmentSize>,
+    /// A writer's recovery may give up unreadable records at the end of a store only from this offset on. Only a repair
+    /// and a truncation lower it.
+    #[serde(skip)]
+    pub(crate) given_up_from: Offset,
     /// See [`Options::monotonic_clock`].
     #[serde(skip)]
     #[cfg(target_os = "wasi")]
@@ -92,6 +96,7 @@ impl Default for Options {
             compress: false,
             compresses_on_request: false,
             chosen_segment_size: None,
+            given_up_from: Offset(u64::MAX),
             #[cfg(target_os = "wasi")]
             monotonic_clock: Clock::NONE,
         }

@@ -219,6 +219,22 @@ pub(super) fn examine<F: BackendFile>(
             scanned = kept;
         }
     }
+    let is_torn = (scanned.torn_tail.as_ref()).is_some_and(|it| !it.zeros && !it.sealed);
+    if ends_at.is_some_and(|end| scanned.next == end && !is_torn) {
+        scanned.unknown_from = None;
+    } else if matches!(place, Place::Last)
+        && (is_torn || ends_at.is_some())
+        && index.is_some_and(Index::was_unreadable)
+    {
+        // The index may confirm more records than the store has kept.
+        scanned.unknown_from.get_or_insert(scanned.next);
+    }
+    // Do not take the segment for one that ends early, because the later ones would be dropped.
+    if let (Some(confirmed), unknown_from @ Some(_)) = (ends_at, scanned.unknown_from) {
+        let (end, start) = (End::MayBeTorn { confirmed }, Scanned::at_start(base));
+        scanned = scan(store, index, base, end, entries_max, start)?;
+        scanned.unknown_from = unknown_from;
+    }
     let skipped = scanned.first.since(base);
     let state = match (store.compressed(), index) {
         (Some(compressed), _) => compressed.index_state(),

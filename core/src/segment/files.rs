@@ -12,6 +12,7 @@ use crate::{
     storage::{
         Access, Backend, BackendFile,
         replace::{HALF_DONE, open_current, replace, write_cut_copy},
+        unreadable::is_bad_sector,
     },
 };
 
@@ -25,7 +26,8 @@ pub(crate) fn is_own_index<B: Backend>(backend: &B, name: &str) -> io::Result<bo
 /// Renames another program's file that has the name of a new segment's index to `{name}.other-{n}`. Returns whether
 /// there was one. A refusal would stop the log's appends, and the file may also be a damaged index.
 pub(super) fn make_way_for_index<B: Backend>(backend: &B, name: &str) -> Result<bool, BoxedError> {
-    if !matches!(is_own_index(backend, name), Ok(false)) {
+    // Keep a file that cannot be read, too.
+    if is_own_index(backend, name).unwrap_or_else(|e| !is_bad_sector(&e)) {
         return Ok(false);
     }
     let mut names = (1_u64..).map(|n| format!("{name}.other-{n}"));
@@ -161,16 +163,39 @@ pub(super) fn replace_contents<B: Backend>(
     sync_directory(backend)
 }
 
-/// If a file has another hard link, durably replaces it by a copy and returns `true`.
-pub(super) fn unshare_file<B: Backend>(backend: &B, name: &str) -> Result<bool, BoxedError> {
-    let failed = |e| Error::io("inspect", file_path(backend, name), e);
-    let file = open_file(backend, name, Access::Read)?;
-    if !file.is_shared().map_err(failed)? {
-        return Ok(false);
+/// If the first of these files has another hard link, durably replaces each one that has by a copy, and returns `true`.
+/// Makes all copies first, so that a lack of space changes nothing.
+pub(super) fn unshare_files<B: Backend>(backend: &B, names: &[String]) -> Result<bool, BoxedError> {
+    let mut copied = Vec::new();
+    for name in names {
+        let failed = |e| Error::io("copy", file_path(backend, name), e).unchanged();
+        let file = open_file(backend, name, Access::Read)?;
+        match file.is_shared().map_err(failed)? {
+            true => copied.push(name),
+            false if copied.is_empty() => return Ok(false),
+            false => continue,
+        }
+        if let Err(e) = file.len().and_then(|it| backend.copy_for_cut(name, it)) {
+            let _ = backend.remove(&format!("{}{CUT_SUFFIX}", names[0]));
+            return Err(explain_sharing(failed(e)));
+        }
     }
-    let bytes = file.len().map_err(failed)?;
-    drop(file);
-    replace_by_copy(backend, name, bytes).map(|()| true)
+    for name in copied {
+        replace_file(backend, &format!("{name}{CUT_SUFFIX}"), name)?;
+        sync_directory(backend)?;
+    }
+    Ok(true)
+}
+
+/// Says why a file has to be copied, if the disk has no space for that.
+pub(super) fn explain_sharing(e: BoxedError) -> BoxedError {
+    match &*e {
+        Error::Io { source, file, .. } if e.needs_space() => {
+            let why = "it has another hard link, and the disk has no space for a copy; free some, or remove the other link";
+            Error::io("change", file, io::Error::new(source.kind(), why)).unchanged()
+        }
+        _ => e,
+    }
 }
 
 /// Durably removes the empty store that a failed creation of a segment may have left. A smaller record may still fit

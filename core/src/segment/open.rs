@@ -12,14 +12,14 @@ use super::{
         last_confirmed, takes_appends,
     },
     files::{
-        cut_file, open_file, replace_by_copy, replace_contents, sync_directory, undo_creation,
-        unshare_file,
+        cut_file, explain_sharing, open_file, replace_by_copy, replace_contents, sync_directory,
+        undo_creation, unshare_files,
     },
     recovery::{End, SECTOR_BYTES, Scanned, leading_gap, scan, scan_appended, zeros_from},
     rewrite::copy_store,
 };
 use crate::{
-    Error, Offset, Options, Record,
+    Damaged, Error, Offset, Options, Record,
     error::BoxedError,
     file_names::{index_name, store_name},
     format::{ENTRY_BYTES, FRAME_BYTES_MIN, Framed, LENGTH_BYTES, RECORD_BYTES_LIMIT},
@@ -261,10 +261,7 @@ impl<B: Backend> Segment<B> {
             && files.1.as_ref().map_or(Ok(false), Index::is_shared)?
         {
             drop(files);
-            match Self::unshare(backend, base) {
-                Err(e) if !e.needs_space() => return Err(e),
-                _ => {}
-            }
+            Self::unshare(backend, base)?;
             files = Self::open_files(backend, base, place, writable, options)?;
         }
         let (store, index) = files;
@@ -291,6 +288,15 @@ impl<B: Backend> Segment<B> {
             })?;
             (store, scanned, report)
         };
+        if is_active
+            && scanned
+                .unknown_from
+                .is_some_and(|it| it < options.given_up_from)
+        {
+            let why = "it is unknown where its records end, because the disk cannot read a part of it or of its index; \
+                       try again, or repair the log to give up what cannot be read";
+            return Err(store.failed("read", io::Error::other(why)).unchanged());
+        }
         if is_active && scanned.torn_tail.as_ref().is_some_and(|tail| !tail.zeros) {
             if let Some(index) = &index {
                 // Sync the index before cutting the store. A process that was killed may have truncated the index
@@ -304,16 +310,11 @@ impl<B: Backend> Segment<B> {
                 store = Self::cut_records(backend, base, scanned.end, options)?;
             }
         }
-        // The log must open on a full disk too. Shared files are then recovered in place, as the other log would recover
-        // them, and take no appends. But a segment without records must take the next ones.
+        // Never recover shared files in place, because the other log may still be appending to them.
         let must_append = is_active && scanned.next == base;
-        let where_space = |copied: Result<(), BoxedError>| match copied {
-            Err(e) if e.needs_space() && is_active && !must_append => Ok(()),
-            copied => copied,
-        };
         if is_active && store.is_shared()? && (must_append || store.file_bytes()? != scanned.end) {
             drop(store);
-            where_space(replace_by_copy(backend, &store_name(base), scanned.end))?;
+            replace_by_copy(backend, &store_name(base), scanned.end).map_err(explain_sharing)?;
             store = Self::open_store_again(backend, base, options)?;
         }
         store.end_at(scanned.end);
@@ -328,10 +329,12 @@ impl<B: Backend> Segment<B> {
         }
         // A reader keeps the store open, so that it can tell after a refresh whether the scan is still valid.
         let keeps_store_open = !writable;
-        // Never shorten the index of a sealed segment: its length shows that the segment was sealed.
+        // Never shorten the index of a sealed segment: its length shows that the segment was sealed. Nor replace its
+        // entries of records that the disk may deliver later.
+        let is_readable = (scanned.damage.iter()).all(|it| it.reason != Damaged::Unreadable);
         let writable = match (place, &index) {
             (Place::Sealed { .. }, Some(index)) => {
-                writable && index.file_bytes()? <= Some(scanned.entries.len() as u64)
+                writable && is_readable && index.file_bytes()? <= Some(scanned.entries.len() as u64)
             }
             _ => writable,
         };
@@ -352,7 +355,7 @@ impl<B: Backend> Segment<B> {
                 if (must_append || report.index != IndexState::Sound)
                     && old.as_ref().map_or(Ok(false), Index::is_shared)?
                 {
-                    where_space(unshare_file(backend, &index_name(base)).map(drop))?;
+                    unshare_files(backend, &[index_name(base)])?;
                 }
                 let file = open_file(backend, &index_name(base), Access::Create)?;
                 if old.is_none() {
@@ -418,11 +421,7 @@ impl<B: Backend> Segment<B> {
     /// `true`. The other log may still be appending to them. A snapshot shares only stores, which are sealed.
     pub(crate) fn unshare(backend: &B, base: Offset) -> Result<bool, BoxedError> {
         // Copy the index first, so that the store has every record that it confirms.
-        let is_shared = unshare_file(backend, &index_name(base))?;
-        if is_shared {
-            unshare_file(backend, &store_name(base))?;
-        }
-        Ok(is_shared)
+        unshare_files(backend, &[index_name(base), store_name(base)])
     }
 
     /// Makes the bytes that the index does not confirm durable, and scans the last store. A sync is not enough: after a
@@ -803,7 +802,9 @@ impl<B: Backend> Segment<B> {
         copy: Option<super::CutCopy<'_, B>>,
         options: &Options,
     ) -> Result<Opened<B>, BoxedError> {
-        let opened = Self::recover_to(backend, base, ends_at, None, true, options)?;
+        let mut giving_up = options.clone();
+        giving_up.given_up_from = next;
+        let opened = Self::recover_to(backend, base, ends_at, None, true, &giving_up)?;
         if next >= opened.segment.next {
             return Ok(opened);
         }
@@ -819,7 +820,7 @@ impl<B: Backend> Segment<B> {
                 Part::Whole,
                 ends_at,
                 None,
-                options,
+                &giving_up,
             )?;
             verified.segment.files
         };
@@ -866,6 +867,8 @@ impl<F: BackendFile> SegmentFiles<F> {
         let last = Offset(next.0 - 1);
         match self.read(last) {
             Ok(record) => Ok(self.position(last)? + record.frame().len() as u64),
+            // It may be followed by more unreadable records that must stay, and that have the same position.
+            Err(e) if e.is_unreadable() => Err(e),
             // If the last record is damaged or removed, use the position of the next one. It may be past the end of the
             // store if both are missing.
             Err(e) if e.is_corrupt() || e.gap().is_some() => {
@@ -906,6 +909,10 @@ impl<F: BackendFile> SegmentFiles<F> {
         if length < end || self.store.is_removed()? || self.index.is_removed()? {
             return Ok(false);
         }
+        if self.store.is_readable_again(0) {
+            // The scan may have found too few records, or too many.
+            return Ok(false);
+        }
         if length == end {
             return Ok(true);
         }
@@ -929,6 +936,9 @@ impl<F: BackendFile> SegmentFiles<F> {
             Ok((scanned.as_ref().and_then(first_bad), scanned))
         })?;
         if let Some(scanned) = scanned {
+            if scanned.unknown_from.is_some() {
+                return Ok(false);
+            }
             self.extend(&scanned.entries, scanned.next, scanned.end)?;
         }
         Ok(true)

@@ -58,6 +58,8 @@ pub(crate) struct Scanned {
     pub(crate) ends_in_batch: bool,
     /// Whether the torn tail has records that a reader may have seen. Readers never see a batch whose write was torn.
     pub(crate) drops_visible_records: bool,
+    /// If bytes that could not be read decide where the records end, the first offset that is in doubt.
+    pub(crate) unknown_from: Option<Offset>,
     /// Position where the store's trailing zeros begin, if that is known before the scan.
     pub(crate) zeros_from: Option<u64>,
 }
@@ -84,6 +86,7 @@ impl Scanned {
             led_to: 0,
             ends_in_batch: false,
             drops_visible_records: false,
+            unknown_from: None,
             zeros_from: None,
         }
     }
@@ -223,9 +226,13 @@ fn scan_to<F: BackendFile>(
         }
     }
     scanned.ends_in_batch = batches.open.is_some();
-    if let Some(mark) = batches.incomplete_from()
-        && mark.drops_records(&scanned)
+    let torn = (batches.incomplete_from()).filter(|mark| mark.drops_records(&scanned));
+    if let Some(first) = torn.and_then(|mark| mark.unreadable_after(&scanned))
+        && !batches.has_unwritten()
     {
+        // The batch may be whole on the disk.
+        scanned.unknown_from = Some(first);
+    } else if let Some(mark) = torn {
         mark.cut(&mut scanned, base, length);
         // Stop using the index. It did not confirm the valid records that were just cut off, so any entries past the
         // end of the store must come from a different store.
@@ -465,6 +472,12 @@ impl<F: BackendFile> Scan<'_, F> {
             first.plus(lost.max(1))
         };
         let reason = (self.window.store()).cause_of_damage(position..after, reason);
+        if matches!((&bad, end), (Bad::DamageToEnd, End::MayBeTorn { .. }))
+            && (self.window.store()).cause_of_damage(position..length, reason)
+                == Damaged::Unreadable
+        {
+            scanned.unknown_from = Some(first);
+        }
         memory::reserve(&mut scanned.damage, 1)?;
         scanned.damage.push(Damage {
             segment: self.base,

@@ -562,6 +562,8 @@ impl<F: BackendFile> SegmentFiles<F> {
         Ok(layout)
     }
 
+    /// Returns the error for a record that was not found intact. If a failed read may be the cause, and the disk may
+    /// do better now, the index no longer counts as verified. So the caller opens the files again.
     #[cold]
     pub(crate) fn corrupt(&self, offset: Offset, position: u64, reason: Damaged) -> BoxedError {
         let mut length = [0; LENGTH_BYTES];
@@ -570,7 +572,13 @@ impl<F: BackendFile> SegmentFiles<F> {
         let bytes = frame_bytes(&length[..read], room).unwrap_or(LENGTH_BYTES);
         // Saturate, because a damaged index can hold any position.
         let end = position.saturating_add(bytes as u64);
-        let reason = self.store.cause_of_damage(position..end, reason);
+        let reason = match self.index.was_unreadable() {
+            true => Damaged::Unreadable,
+            false => self.store.cause_of_damage(position..end, reason),
+        };
+        if self.index.was_unreadable() || self.store.is_readable_again(position) {
+            self.index_verified.store(false, Relaxed);
+        }
         BoxedError::from(Error::Corrupt {
             segment: self.base,
             offset,

@@ -164,6 +164,14 @@ impl<F: BackendFile> Compressed<F> {
         }
     }
 
+    /// Returns whether the disk now delivers the block at this position of the plain store, after it failed to.
+    pub(crate) fn is_readable_again(&self, position: u64) -> bool {
+        let number = self.table.block_at(position);
+        self.damage_in(position..position.saturating_add(1)) == Some(Damaged::Unreadable)
+            && (self.table.block(number))
+                .is_some_and(|it| self.decoded(number, it).is_ok_and(|it| !it.is_unreadable))
+    }
+
     /// Like [`BackendFile::read_at`] of the plain store.
     pub(super) fn read_store(&self, mut buffer: &mut [u8], position: u64) -> io::Result<usize> {
         let number = self.table.block_at(position);

@@ -105,6 +105,36 @@ struct Disk {
     has_windows_rules: bool,
     /// The names of the files that another program holds.
     held: BTreeSet<String>,
+    burst: Burst,
+}
+
+/// Consecutive reads that fail, as when a disk is missing for a moment.
+#[derive(Clone, Debug, Default)]
+struct Burst {
+    after: u64,
+    reads: u64,
+    prefix: String,
+    includes_metadata: bool,
+}
+
+impl Burst {
+    fn read(&mut self, name: &str) -> io::Result<()> {
+        if self.reads == 0 || !name.starts_with(&self.prefix) {
+            return Ok(());
+        } else if self.after > 0 {
+            self.after -= 1;
+            return Ok(());
+        }
+        self.reads -= 1;
+        Err(unreadable())
+    }
+
+    fn read_metadata(&mut self, name: &str) -> io::Result<()> {
+        match self.includes_metadata {
+            true => self.read(name),
+            false => Ok(()),
+        }
+    }
 }
 
 impl Default for Disk {
@@ -120,6 +150,7 @@ impl Default for Disk {
             full: None,
             has_windows_rules: false,
             held: BTreeSet::new(),
+            burst: Burst::default(),
         }
     }
 }
@@ -237,12 +268,22 @@ impl FaultBackend {
         }
     }
 
+    internal! {
+        /// Lets `after` reads of the files whose names begin with `prefix` succeed, and the next `reads` fail. With
+        /// `includes_metadata`, opening a file for reading, asking for its length and listing the files count as reads.
+        pub fn fail_burst(&self, after: u64, reads: u64, prefix: &str, includes_metadata: bool) {
+            let prefix = prefix.to_owned();
+            self.disk().burst = Burst { after, reads, prefix, includes_metadata };
+        }
+    }
+
     /// Cancels a planned fault, releases held files, and gives a full disk free space again.
     pub fn heal(&self) {
         let mut disk = self.disk();
         disk.fault = None;
         disk.full = None;
         disk.held.clear();
+        disk.burst = Burst::default();
     }
 
     /// Returns what is left if the process is killed now: everything that was written, synced or not.
@@ -455,11 +496,15 @@ impl Backend for FaultBackend {
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
+        self.disk().burst.read_metadata("")?;
         Ok(self.disk().names.keys().cloned().collect())
     }
 
     fn open(&self, name: &str, access: Access) -> io::Result<FaultFile> {
         let mut disk = self.disk();
+        if access == Access::Read {
+            disk.burst.read_metadata(name)?;
+        }
         let file = match disk.names.get(name) {
             Some(&file) => file,
             None if access == Access::Create => {
@@ -475,6 +520,7 @@ impl Backend for FaultBackend {
         Ok(FaultFile {
             disk: self.clone(),
             file,
+            name: name.to_owned(),
             _handle: Arc::clone(&disk.files[file].handles),
             _writer: (access != Access::Read).then(|| Arc::downgrade(&self.writers)),
         })
@@ -550,17 +596,22 @@ impl Backend for FaultBackend {
 pub struct FaultFile {
     disk: FaultBackend,
     file: usize,
+    /// The name by which it was opened.
+    name: String,
     _handle: Arc<()>,
     _writer: Option<std::sync::Weak<()>>,
 }
 
 impl BackendFile for FaultFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.disk.disk().files[self.file].now.len() as u64)
+        let mut disk = self.disk.disk();
+        disk.burst.read_metadata(&self.name)?;
+        Ok(disk.files[self.file].now.len() as u64)
     }
 
     fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
-        let disk = self.disk.disk();
+        let mut disk = self.disk.disk();
+        disk.burst.read(&self.name)?;
         let file = &disk.files[self.file];
         let at = usize::try_from(position).unwrap_or(usize::MAX);
         let rest = file.now.get(at..).unwrap_or_default();

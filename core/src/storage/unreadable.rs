@@ -23,6 +23,11 @@ pub(crate) fn unreadable() -> io::Error {
     io::Error::from_raw_os_error(NUMBER)
 }
 
+/// Returns whether `e` is the error of reading a bad sector.
+pub(crate) fn is_bad_sector(e: &io::Error) -> bool {
+    e.raw_os_error() == Some(NUMBER)
+}
+
 /// Returns the error for bytes that the cache has, and the disk lacks.
 pub(crate) fn unwritten() -> io::Error {
     io::Error::other("an earlier write did not reach the disk; restart the machine")
@@ -54,7 +59,7 @@ pub(crate) fn read_around(
         match file.read_at(&mut buffer[read..end], at) {
             Ok(0) => break,
             Ok(part) => read += part,
-            Err(e) if e.raw_os_error() != Some(NUMBER) => return Err(e),
+            Err(e) if !is_bad_sector(&e) => return Err(e),
             Err(_) if end - read > block => slowly_to = end,
             Err(_) => {
                 let room = file.len()?.saturating_sub(at);

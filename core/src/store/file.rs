@@ -273,6 +273,21 @@ impl<F: BackendFile> StoreFile<F> {
         })
     }
 
+    /// Returns whether the disk now delivers a block that it could not read earlier. Tries only one: the first from
+    /// `position` on, or else the last.
+    pub(crate) fn is_readable_again(&self, position: u64) -> bool {
+        if let Some(compressed) = self.compressed() {
+            return compressed.is_readable_again(position);
+        }
+        let Some((known, file)) = self.unreadable.get().zip(self.file.as_ref()) else {
+            return false;
+        };
+        let known = known.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_later = |at: &&u64| **at / BLOCK_BYTES >= position / BLOCK_BYTES;
+        let tried = known.iter().filter(is_later).min().or(known.last());
+        tried.is_some_and(|&at| file.read_at(&mut [0], at).is_ok())
+    }
+
     /// Returns why these bytes are damaged. `found` is what they seem to show, which is wrong if they were replaced.
     pub(crate) fn cause_of_damage(&self, bytes: Range<u64>, found: Damaged) -> Damaged {
         match self.compressed() {

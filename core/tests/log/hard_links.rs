@@ -174,19 +174,24 @@ fn a_cut_of_a_shared_segment_needs_space_only_for_what_stays() -> Result<()> {
     Ok(())
 }
 
+/// Recovering the files in place would cut off what the original appends meanwhile.
 #[test]
-fn a_killed_log_with_shared_files_can_be_truncated_on_a_full_disk() -> Result<()> {
+fn a_copy_of_an_open_log_is_refused_on_a_full_disk() -> Result<()> {
     use Durability::{Synced, Written};
     for (records, durability) in [(0, Synced), (3, Synced), (3, Written)] {
-        let directory = stopped(records, durability, false)?;
-        let copy = linked(&directory, "");
-        let log = Log::open_on(NearlyFull(FsBackend::open(&directory)?, 0), segments_of(4))?;
-        assert_eq!(log.append("new")?, Offset(records));
-        log.truncate_before(Offset(records))?;
-        assert_eq!(log.scan(..).flatten().count(), 1);
-        let copy = Log::open(&copy, segments_of(4))?;
-        assert_eq!(copy.next_offset(), Offset(records));
-        assert!(copy.verify()?.is_sound());
+        for room in [0, 40] {
+            let directory = stopped(records, durability, durability == Synced)?;
+            let original = Log::open(&directory, segments_of(8))?;
+            original.append_with(&[7; 100], durability)?;
+            let copy = linked(&directory, "");
+            let before = contents(&copy);
+            let opened = Log::open_on(NearlyFull(FsBackend::open(&copy)?, room), segments_of(8));
+            let refusal = opened.unwrap_err().to_string();
+            assert!(refusal.contains("another hard link"), "{refusal}");
+            assert!(contents(&copy) == before);
+            assert_eq!(original.append("new")?, Offset(records + 1));
+            assert!(original.verify()?.is_sound());
+        }
     }
     Ok(())
 }

@@ -11,9 +11,9 @@ use crate::storage::{FileAccess, FsBackend};
 use crate::{
     Damaged, Error, Gap, GapCause, Log, Offset, Options, Result,
     error::BoxedError,
-    file_names::damaged_name,
+    file_names::{damaged_name, index_name, store_name},
     log::{
-        files::{damaged_files, repair_files},
+        files::{damaged_files, read_whole, repair_files},
         shared::recover::{Listing, OpenedLog, open_to_inspect, open_to_write},
     },
     memory,
@@ -145,6 +145,9 @@ impl Log<FsBackend> {
     /// when a truncation or retention removes the segment. The disk needs room for a copy of the damaged segment. On a
     /// file system without sparse files, it needs room for two.
     ///
+    /// Records that the disk cannot read are given up only if every pass misses the same ones, and the disk delivers
+    /// something else of their segment. Otherwise the repair fails.
+    ///
     /// A crash leaves each segment either as it was or repaired. Run the repair again after a crash.
     ///
     /// `options` sets the limits of segments and indexes, as it does for [`Log::open`].
@@ -227,8 +230,15 @@ impl<B: Backend> Log<B> {
         let planned = std::mem::take(&mut repairing.repair);
         repairing.found = planned.lost;
         repairing.keep_torn_tails(&found.report)?;
+        // Give up an unreadable end only if the earlier passes have met failed reads too.
+        let mut giving_up = options.clone();
+        if (found.report.segments.iter()).any(|it| it.index == IndexState::Disagrees)
+            || (found.report.damage()).any(|it| it.reason == Damaged::Unreadable)
+        {
+            giving_up.given_up_from = Offset(0);
+        }
         drop(found);
-        let mut opened = open_to_write(&backend, &options)?;
+        let mut opened = open_to_write(&backend, &giving_up)?;
         if repairing.is_damaged(&opened)? {
             // Seal the last segment, because only sealed segments can be rewritten.
             let next = opened.active.next_offset();
@@ -422,7 +432,35 @@ impl<'a, B: Backend> Repairing<'a, B> {
     }
 
     fn verify(&self, base: Offset, place: Place) -> Result<SegmentReport, BoxedError> {
-        Segment::verify(self.backend, base, place, false, self.options)
+        let verify = || Segment::verify(self.backend, base, place, false, self.options);
+        let found = verify()?;
+        if found.damage.is_empty() {
+            return Ok(found);
+        }
+        // Unless something of the segment can be read, the disk may only be missing for a while.
+        let is_unreadable = |it: &Damage| it.reason == Damaged::Unreadable;
+        if found.records == 0
+            && found.damage.iter().any(is_unreadable)
+            && !read_whole(self.backend, &index_name(base), 1).is_ok_and(|it| it > Some(Vec::new()))
+        {
+            let why = "the disk delivers nothing of this segment; try again, or remove its two files to give it up";
+            return Err(self.cannot_read(base, why));
+        }
+        self.require_same(&found, &verify()?.damage)?;
+        Ok(found)
+    }
+
+    /// Fails if a second scan has found other damage, because the disk's failures then come and go.
+    fn require_same(&self, found: &SegmentReport, again: &[Damage]) -> Result<(), BoxedError> {
+        let why = "reading it fails only at times, so its records may be intact; try again";
+        (found.damage == again)
+            .then_some(())
+            .ok_or_else(|| self.cannot_read(found.base, why))
+    }
+
+    fn cannot_read(&self, base: Offset, why: &'static str) -> BoxedError {
+        let path = format!("{}/{}", self.backend.name(), store_name(base));
+        Error::io("repair", path, io::Error::other(why))
     }
 
     fn repair_segment(&mut self, base: Offset, mut next: Offset) -> Result<(), BoxedError> {
@@ -450,6 +488,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
             self.keep(base, &plan.removed)?;
             let opened = Segment::scan_files(self.backend, base, place, false, self.options)?;
             let mut damage = opened.report.map_or_else(Vec::new, |found| found.damage);
+            self.require_same(&found, &damage)?;
             for stretch in &mut damage {
                 stretch.last = stretch.last.min(Offset(next.0 - 1));
             }

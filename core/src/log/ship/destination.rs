@@ -157,7 +157,7 @@ impl<B: Backend> Log<B> {
             Err(Error::Gap { cause, .. }) => {
                 Ok(matches!(cause, GapCause::Redacted | GapCause::Compacted))
             }
-            Err(Error::Corrupt { .. }) => Ok(false),
+            Err(e) if e.is_corrupt() && !e.is_unreadable() => Ok(false),
             Err(e) => Err(e),
         }
     }

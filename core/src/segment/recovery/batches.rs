@@ -1,7 +1,7 @@
 //! Finds out which batches in a store are complete.
 
 use super::{End, Scanned};
-use crate::{Offset, format::Layout, report::TornTail};
+use crate::{Damaged, Offset, format::Layout, report::TornTail};
 
 /// A checkpoint that the scan can roll back to.
 #[derive(Clone, Copy)]
@@ -33,6 +33,12 @@ impl Mark {
         self.next < scanned.next
     }
 
+    /// Returns the first offset of the first damage after this checkpoint that is due to a failed read.
+    pub(super) fn unreadable_after(self, scanned: &Scanned) -> Option<Offset> {
+        let mut later = scanned.damage.iter().skip(self.damage);
+        Some(later.find(|it| it.reason == Damaged::Unreadable)?.first)
+    }
+
     /// Turns everything after this checkpoint into a torn tail. The records in it belong to an incomplete batch, or
     /// follow space that was never written.
     pub(super) fn cut(self, scanned: &mut Scanned, base: Offset, length: u64) {
@@ -55,6 +61,7 @@ impl Mark {
         scanned.damage.truncate(self.damage);
         scanned.forget_gaps_after(self.position);
         scanned.ends_in_batch = self.in_batch;
+        scanned.unknown_from = None;
     }
 }
 
@@ -162,6 +169,10 @@ impl Batches {
     pub(super) fn damage_to_end(&mut self) {
         self.open = None;
         self.holed = None;
+    }
+
+    pub(super) fn has_unwritten(&self) -> bool {
+        self.unwritten.is_some()
     }
 
     /// Returns the checkpoint to roll back to, if any. Everything after it belongs to the torn tail.
