@@ -99,6 +99,72 @@ mod linux {
         }};
     }
 
+    /// Compresses on a small disk, with and without a size limit.
+    macro_rules! compression_makes_room {
+        ($log:ty, $kind:expr) => {{
+            let options = Options::new().durability(Durability::Written);
+            let fill = |log: &$log, value: &dyn Fn() -> Vec<u8>| {
+                let e = (0..10_000).find_map(|_| log.append(&value()).err());
+                let kind = e.map(|e| std::io::Error::from(e).kind());
+                assert_eq!(kind, Some(ErrorKind::StorageFull));
+                log.next_offset().0
+            };
+            // The copy of a segment that does not shrink takes no space from appends.
+            let random = || Vec::from_iter((0..20_000).map(|_| fastrand::u8(..)));
+            let [plain, compressed] = [false, true].map(|compress| {
+                let disk = Disk::new($kind);
+                let options = options.clone().segment_bytes_max(1600 << 10);
+                let log = <$log>::open(disk.log(), options.compress(compress)).unwrap();
+                let records = fill(&log, &random);
+                log.close().unwrap();
+                records
+            });
+            assert!(compressed + 5 >= plain, "{compressed} of {plain}");
+
+            // On a disk without space for a copy, a lowered limit removes only enough to compress the rest.
+            let (disk, options) = (Disk::new($kind), options.segment_bytes_max(200_000));
+            let log = <$log>::open(disk.log(), options.clone()).unwrap();
+            fill(&log, &|| vec![7; 20_000]);
+            log.close().unwrap();
+            disk.fill();
+            let limited = options.retention(Retention::new().bytes_max(1 << 20));
+            let log = <$log>::open(disk.log(), limited.compress(true)).unwrap();
+            (0..100).for_each(|_| _ = log.append(&[7; 20_000]).unwrap());
+            log.enforce_retention().unwrap();
+            assert!(log.lowest_offset() <= Offset(20), "{}", log.lowest_offset());
+            assert!(log.disk_bytes().unwrap() <= 1 << 20);
+        }};
+    }
+
+    /// Truncates across segments whose files another program has open, so that removing them frees nothing.
+    macro_rules! a_truncation_without_space_does_not_poison {
+        ($log:ty, $kind:expr) => {{
+            let (disk, options) = (Disk::new($kind), Options::new().segment_bytes_max(500_000));
+            let log = <$log>::open(disk.log(), options.clone()).unwrap();
+            (0..45).for_each(|_| _ = log.append(&[7; 49_000]).unwrap());
+            log.close().unwrap();
+            let log = <$log>::open(disk.log(), options).unwrap();
+            let files = fs::read_dir(disk.log()).unwrap();
+            let held = Vec::from_iter(files.map(|it| fs::File::open(it.unwrap().path())));
+            let mut follower = log.subscribe(Offset(45));
+            disk.fill();
+            let refusal = log.truncate_after(Offset(7)).unwrap_err().to_string();
+            assert!(refusal.contains("more bytes needed"), "{refusal}");
+            assert_eq!(log.scan(..).flatten().count(), 10);
+            let told = follower.try_next();
+            assert!(matches!(
+                told,
+                Err(Error::Truncated {
+                    next: Offset(10),
+                    ..
+                })
+            ));
+            drop(held);
+            log.truncate_after(Offset(7)).unwrap();
+            assert_eq!(log.append("next").unwrap(), Offset(8));
+        }};
+    }
+
     fn trials() -> Vec<Trial> {
         let mut trials = Vec::new();
         for disk in [DiskKind::Tmpfs, DiskKind::Ext4] {
@@ -160,6 +226,22 @@ mod linux {
             add(
                 "a_lowered_limit_makes_room::Wasm".to_owned(),
                 Box::new(move || a_lowered_limit_makes_room!(sandboxed::Log, disk)),
+            );
+            add(
+                "compression_makes_room::Native".to_owned(),
+                Box::new(move || compression_makes_room!(Log, disk)),
+            );
+            add(
+                "compression_makes_room::Wasm".to_owned(),
+                Box::new(move || compression_makes_room!(sandboxed::Log, disk)),
+            );
+            add(
+                "a_truncation_without_space_does_not_poison::Native".to_owned(),
+                Box::new(move || a_truncation_without_space_does_not_poison!(Log, disk)),
+            );
+            add(
+                "a_truncation_without_space_does_not_poison::Wasm".to_owned(),
+                Box::new(move || a_truncation_without_space_does_not_poison!(sandboxed::Log, disk)),
             );
             add(
                 "a_queue_drains::Native".to_owned(),

@@ -143,8 +143,8 @@ impl<B: Backend> Shared<B> {
         let reader = Arc::new(Reader::new(&commit));
         let truncator = Arc::new(Truncator::new(&commit, &consumers, opened.has_kept_files));
         let producers = Arc::new(Producers::new(&reader, &writer));
-        let retainer = Arc::new(Retainer::new(&truncator, &reader));
         let rewriter = Arc::new(Rewriter::new(&truncator, &outbox));
+        let retainer = Arc::new(Retainer::new(&rewriter, &truncator, &reader));
         let scheduler = Arc::new(Scheduler::new(&retainer, &rewriter, &commit));
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
         let space = Arc::new(DiskSpace::new(&scheduler, &truncator, &consumers));
@@ -268,7 +268,8 @@ impl<B: Backend> Shared<B> {
         let done = {
             // Let running operations finish, because they must not be refused halfway.
             let _rewriting = self.rewriter.lock();
-            self.rewriter.cancel_compression();
+            let mut compressor = self.rewriter.compressor();
+            compressor.cancel();
             let _removing = self.truncator.lock();
             let leader = self.commit.lead();
             let mut writer = self.writer.lock_unchecked();

@@ -25,11 +25,11 @@ impl SegmentSize {
         }
     }
 
-    /// Returns the size that the retention of `options` chooses. It leaves a size that the user has set alone.
+    /// Returns the size that the retention of `options` chooses. It keeps a size that the user has set within the limit.
     pub(crate) fn chosen_by(options: &Options) -> Option<Self> {
-        let is_default = options.segment_bytes_max == SEGMENT_BYTES_DEFAULT;
         (options.retention.bytes_max)
-            .and_then(|it| is_default.then(|| Self::for_limit(it, options)))
+            .filter(|&it| !is_segment_size_kept(it.max(STORE_BYTES_MIN), options))
+            .map(|it| Self::for_limit(it, options))
     }
 
     pub(crate) fn bytes(self) -> u64 {
@@ -37,13 +37,20 @@ impl SegmentSize {
     }
 }
 
+/// Returns whether the user has set a size of segments, and a limit of `bytes_max` has room for one.
+fn is_segment_size_kept(bytes_max: u64, options: &Options) -> bool {
+    options.segment_bytes_max != SEGMENT_BYTES_DEFAULT && options.segment_bytes_max <= bytes_max
+}
+
 /// A size limit, as it applies to one log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SizeLimit {
     /// The oldest segments are removed while the log is larger than this.
-    target_bytes: u64,
+    pub(crate) target_bytes: u64,
     /// But a segment stays if the newer ones have less than this. Only an oversized segment is spared in that way.
     floor_bytes: u64,
+    /// The size of a segment that the limit would choose. A larger one is oversized.
+    pub(crate) segment_bytes: u64,
     /// The unit to which each file is rounded up, or `None` if only the stores' lengths count.
     pub(crate) block_bytes: Option<u64>,
 }
@@ -56,14 +63,12 @@ impl SizeLimit {
         let chooses_segments = match retention.size_rule {
             SizeRule::Stores => false,
             SizeRule::Files => is_own && options.chosen_segment_size.is_some(),
-            SizeRule::Regular => {
-                options.segment_bytes_max == SEGMENT_BYTES_DEFAULT
-                    || options.segment_bytes_max > bytes_max
-            }
+            SizeRule::Regular => !is_segment_size_kept(bytes_max, options),
         };
+        let segment_bytes = SegmentSize::for_limit(bytes_max, options).bytes();
         let (target_bytes, floor_bytes) = match chooses_segments {
             true => (
-                bytes_max.saturating_sub(2 * SegmentSize::for_limit(bytes_max, options).bytes()),
+                bytes_max.saturating_sub(2 * segment_bytes),
                 bytes_max - bytes_max / 4,
             ),
             false => (bytes_max, 0),
@@ -73,6 +78,7 @@ impl SizeLimit {
         Some(Self {
             target_bytes,
             floor_bytes,
+            segment_bytes,
             block_bytes: (retention.size_rule != SizeRule::Stores).then_some(block_bytes),
         })
     }
@@ -90,23 +96,12 @@ impl SizeLimit {
         }
     }
 
-    /// Returns how many of the newest segments stay, given their sizes, the newest first. `incoming_bytes` is the size
-    /// of a batch that waits for room.
-    pub(crate) fn segments_kept<E>(
-        self,
-        sizes: impl Iterator<Item = Result<u64, E>>,
-        incoming_bytes: u64,
-    ) -> Result<usize, E> {
-        let (mut count, mut total) = (0, 0_u64);
-        for bytes in sizes {
-            let is_spared = count == 0 || total.saturating_add(incoming_bytes) < self.floor_bytes;
-            total = total.saturating_add(bytes?);
-            if total > self.target_bytes && !is_spared {
-                break;
-            }
-            count += 1;
-        }
-        Ok(count)
+    /// Returns whether the oldest segment of a log of `log_bytes` bytes must go, if it has `segment_bytes` of them.
+    /// `incoming_bytes` is the size of a batch that waits for room.
+    pub(crate) fn removes(self, log_bytes: u64, segment_bytes: u64, incoming_bytes: u64) -> bool {
+        let left_bytes = log_bytes.saturating_sub(segment_bytes);
+        log_bytes > self.target_bytes
+            && left_bytes.saturating_add(incoming_bytes) >= self.floor_bytes
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use bytes::Bytes;
+
 use super::{
     Rewritten, SegmentFiles,
     files::{open_file, replace_contents},
@@ -26,6 +28,8 @@ pub(crate) struct Compression<G> {
     out: Output<G>,
     /// The first offset that is not copied yet.
     next: Offset,
+    /// The rest of a frame that is larger than a block.
+    unfinished: Bytes,
 }
 
 impl<G: BackendFile> Compression<G> {
@@ -48,8 +52,17 @@ impl<G: BackendFile> Compression<G> {
         let files = Rewritten::new(segment.base(), form.is_compressed);
         let out = Output::create(backend, files.names(), form);
         let out = out.inspect_err(|_| files.discard(backend))?;
-        let next = segment.base();
-        Ok(Self { files, out, next })
+        Ok(Self {
+            files,
+            out,
+            next: segment.base(),
+            unfinished: Bytes::new(),
+        })
+    }
+
+    /// Returns how many bytes of the plain store are done, and how many the new store has.
+    pub(crate) fn bytes_so_far(&self) -> (u64, u64) {
+        (self.out.plain_bytes(), self.out.store_bytes())
     }
 
     /// Compresses about one block. Returns `true` once the new files are complete and durable. Any damage is an error.
@@ -57,9 +70,10 @@ impl<G: BackendFile> Compression<G> {
         let mut source = Source::at(segment, self.out.plain_bytes());
         let (base, end) = (segment.base(), segment.store_bytes());
         let step_end = end.min(source.position + PLAIN_BYTES_MAX as u64);
-        while source.position < step_end {
+        while self.unfinished.is_empty() && source.position < step_end {
             let (position, next) = (source.position, self.next);
-            let damaged = |reason| segment.corrupt(next, position, reason);
+            let cause = |found| segment.store.cause_of_damage(position..end, found);
+            let damaged = |found| segment.corrupt(next, position, cause(found));
             let (framed, bytes) = source.frame(None)?.map_err(damaged)?;
             // A first gap may begin before the base.
             let follows = framed.first().max(base) == next && framed.next() > next;
@@ -67,10 +81,18 @@ impl<G: BackendFile> Compression<G> {
                 return Err(damaged(Damaged::Misplaced));
             }
             self.next = framed.next();
-            (self.out).put(&source.bytes_of_frame(bytes)?, self.next.since(base))?;
+            match source.bytes_of_frame(bytes)? {
+                frame if frame.len() > PLAIN_BYTES_MAX => self.unfinished = frame,
+                frame => self.out.put(&frame, self.next.since(base))?,
+            }
             source.position += bytes;
         }
-        if source.position < end {
+        if !self.unfinished.is_empty() {
+            let part = (self.unfinished).split_to(self.unfinished.len().min(PLAIN_BYTES_MAX));
+            self.out.put(&part, self.next.since(base))?;
+            self.out.end_block()?;
+        }
+        if self.out.plain_bytes() < end {
             return Ok(false);
         } else if self.next < segment.next_offset() {
             return Err(segment.corrupt(self.next, end, Damaged::Missing));

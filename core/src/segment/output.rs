@@ -66,6 +66,10 @@ impl<G: BackendFile> Output<G> {
         self.plain_bytes
     }
 
+    pub(super) fn store_bytes(&self) -> u64 {
+        self.store.end()
+    }
+
     /// Adds a frame, after which the index has `entries` entries.
     pub(super) fn put(&mut self, frame: &[u8], entries: u64) -> Result<(), BoxedError> {
         if self.form.is_compressed {
@@ -108,7 +112,8 @@ impl<G: BackendFile> Output<G> {
         Ok(())
     }
 
-    fn end_block(&mut self) -> Result<(), BoxedError> {
+    /// Compresses the frames that wait. Each part of a frame that is larger than a block needs a block of its own.
+    pub(super) fn end_block(&mut self) -> Result<(), BoxedError> {
         if self.waiting.is_empty() {
             return Ok(());
         }

@@ -52,6 +52,7 @@ mod reserve;
 mod retention;
 mod sealing;
 mod shipping;
+mod size_limit;
 mod skipping;
 mod small_logs;
 mod snapshots;

@@ -133,9 +133,9 @@ impl Guest {
                 return Err(Trap::Interrupt.into());
             };
             state.scans_left = scans_left;
-            let more = state.directory.bytes() / SCAN_BYTES_PER_SECOND_MIN;
+            let more_ms = state.directory.bytes() / (SCAN_BYTES_PER_SECOND_MIN / 1000);
             Ok(UpdateDeadline::Continue(ticker::epochs(
-                Duration::from_secs(more),
+                Duration::from_millis(more_ms),
             )))
         });
         // Instantiation runs code of the module, so it gets the time limit of a call.
@@ -232,7 +232,7 @@ impl Guest {
 
     /// Closes the log, but keeps it open for reading.
     pub(crate) fn stop_writing(&mut self) -> Result<()> {
-        let scans = self.options.compress.into();
+        let scans = self.compression_scans();
         let result = self.long_call(scans, |exports| &exports.stop_writing, self.handle)?;
         self.nothing(result)?;
         self.has_stopped = true;

@@ -120,7 +120,7 @@ fn a_large_segment_stays_until_newer_records_fill_a_small_limit() {
 fn other_limits_do_not_change_the_size_of_segments() {
     for options in [
         limited(2 << 30),
-        limited(100_000).segment_bytes_max(32 << 20),
+        limited(32 << 20).segment_bytes_max(32 << 20),
     ] {
         for_each_engine(|subject| {
             let fill = |log: &dyn Engine| (0..9).for_each(|_| _ = append(log, 1 << 20));

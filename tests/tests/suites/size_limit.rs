@@ -50,6 +50,18 @@ fn peak_during(directory: &Path, work: impl FnOnce() + Send) -> u64 {
     })
 }
 
+/// Returns a batch of 500 sensor readings, which take about 35 KB, and a sixth of that compressed.
+fn readings(batch: u64) -> Vec<String> {
+    let reading = |n| {
+        format!(
+            r#"{{"sensor":{},"temp":21.{},"v":3.3}}"#,
+            n % 100,
+            n * 7919 % 97
+        )
+    };
+    Vec::from_iter((batch * 500..(batch + 1) * 500).map(reading))
+}
+
 macro_rules! tests_of {
     ($engine:ident, $log:ty) => {
         mod $engine {
@@ -122,6 +134,95 @@ macro_rules! tests_of {
                 let write = || (0..6000).for_each(|_| _ = log.append(&value).unwrap());
                 let peak = peak_during(directory.path(), write);
                 assert!(peak <= limit + limit / 8 + 10_100, "{peak}");
+            }
+
+            #[test]
+            fn a_burst_that_fits_compressed_is_kept_whole() {
+                for (writers, compacts) in [(1, false), (4, false), (1, true)] {
+                    let directory = tempdir().unwrap();
+                    let log =
+                        Log::open(&directory, limited(2 * MIB, Buffered).compress(true)).unwrap();
+                    let write = || {
+                        (0..160 / writers).for_each(|n| _ = log.append_batch(&readings(n)).unwrap())
+                    };
+                    let peak = peak_during(directory.path(), || {
+                        thread::scope(|scope| {
+                            let writers = Vec::from_iter((0..writers).map(|_| scope.spawn(write)));
+                            while compacts && !writers[0].is_finished() {
+                                log.compact(&Compaction::new()).unwrap();
+                            }
+                        });
+                    });
+                    let plain_bytes: u64 = log.segments().iter().map(|it| it.store_bytes).sum();
+                    log.close().unwrap();
+                    assert!(plain_bytes > 4 * MIB && peak <= 2 * MIB + MIB / 4, "{peak}");
+                    let log = Log::open_read_only(&directory, Options::new()).unwrap();
+                    assert_eq!(log.scan(..).flatten().count(), 80_000);
+                }
+            }
+
+            #[test]
+            fn a_limit_that_is_given_later_compresses_first() {
+                let calls: [fn(&Log) -> proglog::Result<()>; 3] = [
+                    |log| log.enforce_retention(),
+                    |log| log.enforce_retention_with(&Retention::new().bytes_max(MIB), None),
+                    |log| log.append_batch(&readings(0)).map(drop),
+                ];
+                for call in calls {
+                    // The last segment alone is larger than the limit.
+                    let directory = tempdir().unwrap();
+                    let plain = Options::new()
+                        .durability(Buffered)
+                        .segment_bytes_max(1_200_000);
+                    let log = Log::open(&directory, plain).unwrap();
+                    while log.segments().get(2).is_none_or(|it| it.store_bytes < MIB) {
+                        log.append_batch(&readings(log.next_offset().0)).unwrap();
+                    }
+                    log.close().unwrap();
+                    let log = Log::open(&directory, limited(MIB, Written).compress(true)).unwrap();
+                    call(&log).unwrap();
+                    log.close().unwrap();
+                    assert!(directory.path().join("0.store").exists() && usage(&directory) <= MIB);
+                }
+            }
+
+            #[test]
+            fn segments_that_a_snapshot_shares_do_not_hold_appends_or_the_limit_back() {
+                let root = tempdir().unwrap();
+                let directory = root.path().join("log");
+                let log = Log::open(&directory, limited(MIB, Written)).unwrap();
+                (0..40).for_each(|n| _ = log.append_batch(&readings(n)).unwrap());
+                log.snapshot(root.path().join("snapshot")).unwrap();
+                log.close().unwrap();
+                let log = Log::open(&directory, limited(MIB, Written).compress(true)).unwrap();
+                let write = || (0..60).for_each(|n| _ = log.append_batch(&readings(n)).unwrap());
+                let peak = peak_during(&directory, write);
+                assert!(peak <= MIB + MIB / 8 + 40_000, "{peak}");
+                assert!(log.lowest_offset() <= Offset(20_000));
+            }
+
+            #[test]
+            fn a_segment_size_above_the_limit_gives_way_to_it() {
+                let directory = tempdir().unwrap();
+                let options = limited(MIB, Written).segment_bytes_max(10 * MIB);
+                let log = Log::open(&directory, options).unwrap();
+                let write = || (0..500).for_each(|_| _ = log.append(&[1; 10_000]).unwrap());
+                let peak = peak_during(directory.path(), write);
+                log.close().unwrap();
+                assert!(peak <= MIB + MIB / 8 + 10_100, "{peak}");
+                assert!(usage(&directory) >= MIB / 4 * 3);
+            }
+
+            #[test]
+            fn the_file_of_the_consumers_counts() {
+                let directory = tempdir().unwrap();
+                let log = Log::open(&directory, limited(MIB, Written)).unwrap();
+                (0..300).for_each(|n| _ = log.consumer(&format!("consumer {n}")).unwrap());
+                (0..200).for_each(|_| _ = log.append(&[1; 10_000]).unwrap());
+                log.close().unwrap();
+                assert!((MIB / 4 * 3..=MIB).contains(&usage(&directory)));
+                let log = Log::open_read_only(&directory, Options::new()).unwrap();
+                assert_eq!(log.disk_bytes().unwrap(), usage(&directory));
             }
 
             #[test]

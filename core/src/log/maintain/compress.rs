@@ -1,6 +1,6 @@
 //! The calls with which proglog's own programs compress a log. Users set [`Options::compress`](crate::Options::compress()).
 
-use crate::{Log, Result, log::shared::rewriter::Step, storage::Backend};
+use crate::{Log, Result, storage::Backend};
 #[cfg(not(target_family = "wasm"))]
 use crate::{Offset, file_names::FORMAT_FILE, segment::remove_file};
 
@@ -10,7 +10,7 @@ impl<B: Backend> Log<B> {
     pub fn compress_briefly(&self) -> Result<bool> {
         self.shared.status.check_owner()?;
         self.shared.status.check_writable()?;
-        Ok(self.shared.rewriter.compress_step()? == Step::Taken)
+        Ok(self.shared.rewriter.compress_step()?)
     }
 
     /// Compresses the sealed segment at `base`, and returns whether it has changed. An error of the kind
@@ -33,8 +33,9 @@ impl<B: Backend> Log<B> {
         let shared = &self.shared;
         shared.status.check_owner()?;
         shared.status.check_writable()?;
-        let (_rewriting, removing) = (shared.rewriter.lock(), shared.truncator.lock());
-        shared.rewriter.cancel_compression();
+        let (_rewriting, mut compressor) = (shared.rewriter.lock(), shared.rewriter.compressor());
+        compressor.cancel();
+        let removing = shared.truncator.lock();
         let (list, mut count) = (shared.segments.list_owned(), 0);
         for (done, entry) in (0..).zip(list.entries()) {
             progress(done, list.entries().len() as u64);

@@ -75,14 +75,12 @@ impl<B: Backend> Log<B> {
     pub fn enforce_retention_with(&self, retention: &Retention, now_ms: Option<u64>) -> Result<()> {
         self.shared.finish_queued_async()?;
         let now_ms = now_ms.or_else(|| self.shared.directory.options().clock.now_ms());
-        let shared = &self.shared;
-        Ok(shared
-            .retainer
-            .enforce_at(&shared.truncator.lock(), retention, now_ms, usize::MAX)?)
+        Ok(self.shared.retainer.enforce_with(retention, now_ms)?)
     }
 
     /// Returns the lowest offset that the log would have after [`Log::enforce_retention_with`]. Changes nothing, so it
-    /// also works on a log that was opened read-only.
+    /// also works on a log that was opened read-only. Each segment counts with its present size, so a log that
+    /// [compresses](Options::compress()) may keep more.
     ///
     /// # Errors
     ///
@@ -104,15 +102,16 @@ impl<B: Backend> Log<B> {
         let now_ms = now_ms.or_else(|| self.shared.directory.options().clock.now_ms());
         let retainer = &self.shared.retainer;
         self.measure(&|list| {
-            let from = retainer.retained_from(list, retention, now_ms, usize::MAX);
+            let from = retainer.retained_from(list, retention, now_ms);
             from.map(|it| it.0)
         })
         .map(Offset)
     }
 
-    /// Returns how many bytes the log takes on the disk: its stores and indexes with their preallocated space, each
-    /// rounded up to blocks of 4 KiB. [`Retention::bytes_max`](Retention::bytes_max()) limits this number. Other files
-    /// in the directory do not count, such as those that a repair has kept.
+    /// Returns how many bytes the log takes on the disk: its stores and indexes with their preallocated space, and
+    /// its small files, such as that of the consumers. Each is rounded up to blocks of 4 KiB.
+    /// [`Retention::bytes_max`](Retention::bytes_max()) limits this number. Temporary files do not count, nor do those
+    /// that a repair has kept.
     ///
     /// # Errors
     ///
@@ -185,9 +184,7 @@ impl<B: Backend> Log<B> {
     #[cfg(feature = "internals")]
     #[doc(hidden)]
     pub fn enforce_retention_briefly(&self, is_requested: bool) -> Result<bool> {
-        let (retainer, lowest) = (&self.shared.retainer, self.lowest_offset());
-        retainer.enforce_briefly(is_requested)?;
-        Ok(retainer.is_due() && self.lowest_offset() > lowest)
+        Ok(self.shared.retainer.enforce_briefly(is_requested)?)
     }
 
     /// Seals the full segments, and closes the files of all but the active one. Only the wasm module uses this.

@@ -40,7 +40,9 @@ impl<B: Backend> Log<B> {
     /// [gap](Gap), the log may then also end before the gap.
     ///
     /// In a directory, this needs disk space for a copy of what stays of the last segment, because readers may have
-    /// that file mapped. Without that space it fails, says how much it needs, and changes nothing.
+    /// that file mapped. Without that space it fails, says how much it needs, and the log stays usable. It changes
+    /// nothing then, unless the later segments were large enough for the copy: it has removed those, and a reader that
+    /// has them open keeps their space. Repeat the call once that reader has let go.
     ///
     /// # Errors
     ///

@@ -175,7 +175,7 @@ impl<B: Backend> Appender<B> {
         match self.space.with_space(writer, records, bytes) {
             Ok(Some(with_space)) => writer = with_space,
             Ok(None) => return Ok(None),
-            Err(e) if e.is_disk_full() && self.retainer.shrink_to_limit() => return Ok(None),
+            Err(e) if e.is_disk_full() && self.retainer.free_space() => return Ok(None),
             Err(e) => return Err(e),
         }
         let active = writer.active();

@@ -107,8 +107,6 @@ pub(crate) struct RetentionCache {
     pub(crate) store_bytes: Option<u64>,
     /// The disk space of the store and the index.
     pub(crate) disk_bytes: Option<(u64, u64)>,
-    /// Whether the segment is compressed, or stays plain because it is damaged or shared.
-    pub(crate) is_compression_tried: bool,
     /// The log's latest timestamp at the segment's first record that has one. It is `None` until it is looked up.
     pub(crate) first_ms: Option<Option<u64>>,
     /// The time when the last record arrived, in milliseconds since 1970. It is `None` until it is looked up, and

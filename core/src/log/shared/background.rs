@@ -10,7 +10,6 @@ use std::{
 
 use super::{
     Shared,
-    rewriter::Step,
     scheduler::UNSEALED_KEPT,
     subscribers::Postponed,
     worker::{Inbox, Worker, alarm::Alarm},
@@ -218,7 +217,7 @@ fn run_remover(log: &Shared<FsBackend>) {
     remover.detach(&mut inbox);
 }
 
-/// The compressor thread's main loop. No append waits for it: segments stay plain until it gets to them.
+/// The compressor thread's main loop. An append that needs the space compresses in turn with it.
 fn run_compressor(log: &Shared<FsBackend>) {
     let compressor = log.scheduler.compressor();
     let _guard = PanicGuard(log, compressor);
@@ -226,17 +225,15 @@ fn run_compressor(log: &Shared<FsBackend>) {
     while mem::take(&mut inbox.tasks) && !inbox.is_stopped {
         drop(inbox);
         let (began, durable) = (Instant::now(), log.commit.durable());
-        // Ignore errors: one that matters poisons the log, and the next segment tries again.
-        let step = log.rewriter.compress_step().unwrap_or(Step::Idle);
-        if step == Step::Blocked {
-            thread::sleep(PAUSE);
-        } else if !is_outrun && log.commit.durable() != durable {
+        // The next append reports a poisoned log.
+        let has_more = log.rewriter.compress_step().unwrap_or(false);
+        if !is_outrun && log.commit.durable() != durable {
             // A busy core slows syncs down. So take it easy, until the writer fills another segment.
             thread::sleep((began.elapsed() * COMPRESSOR_PAUSES).min(PAUSE));
         }
         inbox = compressor.lock();
         is_outrun |= inbox.tasks;
-        inbox.tasks |= step != Step::Idle;
+        inbox.tasks |= has_more;
     }
     compressor.detach(&mut inbox);
 }

@@ -1,15 +1,18 @@
 //! Retention: removes the oldest segments when the log is too large, or the segments are too old or consumed.
 
+mod limit;
 mod size;
 
 use std::{sync::Arc, time::Duration};
 
+use self::{limit::Removable, size::SegmentSizes};
 use super::{
     age_clock::AgeClock,
     arrivals::{Cutoff, RetentionCache, active_until_ms, last_appended_ms},
     commit::GroupCommit,
     directory::Directory,
     reader::Reader,
+    rewriter::Rewriter,
     segments::{SegmentEntry, SegmentList, Segments},
     truncator::{RemovalGuard, Truncator},
 };
@@ -37,6 +40,9 @@ pub(crate) struct Retainer<B: Backend> {
     room_after: AtomicU64,
     /// The size of the segments that are being removed. They leave the list before their files are deleted.
     leaving_bytes: AtomicU64,
+    /// Locked after the truncator, while segments are measured.
+    sizes: Mutex<SegmentSizes<B>>,
+    rewriter: Arc<Rewriter<B>>,
     truncator: Arc<Truncator<B>>,
     reader: Arc<Reader<B>>,
     commit: Arc<GroupCommit<B>>,
@@ -45,12 +51,18 @@ pub(crate) struct Retainer<B: Backend> {
 }
 
 impl<B: Backend> Retainer<B> {
-    pub(crate) fn new(truncator: &Arc<Truncator<B>>, reader: &Arc<Reader<B>>) -> Self {
+    pub(crate) fn new(
+        rewriter: &Arc<Rewriter<B>>,
+        truncator: &Arc<Truncator<B>>,
+        reader: &Arc<Reader<B>>,
+    ) -> Self {
         let (commit, writer) = (truncator.commit(), truncator.commit().writer());
         Self {
             age_clock: Mutex::default(),
             room_after: u64::MAX.into(),
             leaving_bytes: 0.into(),
+            sizes: Mutex::default(),
+            rewriter: Arc::clone(rewriter),
             truncator: Arc::clone(truncator),
             reader: Arc::clone(reader),
             commit: Arc::clone(commit),
@@ -97,14 +109,22 @@ impl<B: Backend> Retainer<B> {
     /// Removes the segments that the log's retention no longer keeps. Does not trust a clock that jumps ahead.
     pub(crate) fn enforce(&self) -> Result<(), BoxedError> {
         let (retention, now_ms) = self.guarded_retention(false);
-        self.enforce_own(&self.truncator.lock(), &retention, now_ms, usize::MAX)
+        let removable = self.compress_to_fit(&retention, &|_| false)?;
+        self.enforce_own(
+            &self.truncator.lock(),
+            &retention,
+            removable,
+            now_ms,
+            usize::MAX,
+        )
     }
 
     /// Like [`Retainer::enforce`], for a caller who must learn if distrust of the clock has kept expired records.
     pub(crate) fn enforce_on_request(&self) -> Result<(), BoxedError> {
         let (guarded, now_ms) = self.guarded_retention(true);
+        let removable = self.compress_to_fit(&guarded, &|_| false)?;
         let removing = self.truncator.lock();
-        self.enforce_own(&removing, &guarded, now_ms, usize::MAX)?;
+        self.enforce_own(&removing, &guarded, removable, now_ms, usize::MAX)?;
         let by_age = Retention {
             bytes_max: None,
             remove_consumed: false,
@@ -112,24 +132,39 @@ impl<B: Backend> Retainer<B> {
         };
         let list = self.segments.list_owned();
         if guarded.age_max != by_age.age_max
-            && self.retained_from(&list, &by_age, now_ms, 1)? > list.lowest()
+            && self.first_kept(&list, &by_age, removable, now_ms, 1)? > list.lowest()
         {
             return Err(AgeClock::distrusted().into());
         }
         Ok(())
     }
 
-    /// Like [`Retainer::enforce`], for an append in a log without threads: removes only a few segments, and does not
-    /// wait for another removal. Set `is_requested` if this is a step of the user's own call.
-    pub(crate) fn enforce_briefly(&self, is_requested: bool) -> Result<(), BoxedError> {
+    /// Like [`Retainer::enforce`], for an append in a log without threads: compresses one segment or removes a few, and
+    /// does not wait for another removal. Set `is_requested` if this is a step of the user's own call. Returns whether
+    /// it has stopped early, after the log has shrunk.
+    pub(crate) fn enforce_briefly(&self, is_requested: bool) -> Result<bool, BoxedError> {
         let (retention, now_ms) = self.guarded_retention(is_requested);
-        let remove =
-            |removing| self.enforce_own(&removing, &retention, now_ms, REMOVED_BY_APPEND_MAX);
-        match self.truncator.try_lock().map_or(Ok(()), remove) {
+        let lowest = self.segments.list().lowest();
+        let enforce = || {
+            let removable = self.compress_to_fit(&retention, &|freed_bytes| freed_bytes > 0)?;
+            if let Some(removing) = self.truncator.try_lock() {
+                self.enforce_own(
+                    &removing,
+                    &retention,
+                    removable,
+                    now_ms,
+                    REMOVED_BY_APPEND_MAX,
+                )?;
+            }
+            let has_shrunk =
+                removable == Removable::NotYet || self.segments.list().lowest() > lowest;
+            Ok::<_, BoxedError>(has_shrunk && self.is_due())
+        };
+        match enforce() {
             // A file that another program holds must not fail the append. The next segment tries again.
-            Err(e) if e.is_held() && e.is_unchanged() => Ok(()),
+            Err(e) if e.is_held() && e.is_unchanged() => Ok(false),
             // The module's appends fail only where those of a log with threads would.
-            Err(_) if cfg!(target_os = "wasi") && self.directory.status().may_write() => Ok(()),
+            Err(_) if cfg!(target_os = "wasi") && self.directory.status().may_write() => Ok(false),
             removed => removed,
         }
     }
@@ -139,13 +174,15 @@ impl<B: Backend> Retainer<B> {
         &self,
         removing: &RemovalGuard<'_>,
         retention: &Retention,
+        removable: Removable,
         now_ms: Option<u64>,
         count_max: usize,
     ) -> Result<(), BoxedError> {
         self.commit.writer().set_retention_due(false);
         let last_step = self.segments.list().bases().get(count_max).copied();
-        let enforced = self.enforce_at(removing, retention, now_ms, count_max);
-        if enforced.is_err() || last_step == Some(self.segments.list().lowest()) {
+        let enforced = self.enforce_at(removing, retention, removable, now_ms, count_max);
+        let list = self.segments.list();
+        if enforced.is_err() || last_step == Some(list.lowest()) || removable.leaves_work(&list) {
             self.commit.writer().set_retention_due(true);
         }
         enforced
@@ -170,11 +207,28 @@ impl<B: Backend> Retainer<B> {
         (guarded, Some(wall_ms))
     }
 
+    /// Removes the segments that `retention` does not keep at the time `now_ms`.
+    pub(crate) fn enforce_with(
+        &self,
+        retention: &Retention,
+        now_ms: Option<u64>,
+    ) -> Result<(), BoxedError> {
+        let removable = self.compress_to_fit(retention, &|_| false)?;
+        self.enforce_at(
+            &self.truncator.lock(),
+            retention,
+            removable,
+            now_ms,
+            usize::MAX,
+        )
+    }
+
     /// Removes up to `count_max` segments that `retention` does not keep at the time `now_ms`.
-    pub(crate) fn enforce_at(
+    fn enforce_at(
         &self,
         removing: &RemovalGuard<'_>,
         retention: &Retention,
+        removable: Removable,
         now_ms: Option<u64>,
         count_max: usize,
     ) -> Result<(), BoxedError> {
@@ -183,7 +237,7 @@ impl<B: Backend> Retainer<B> {
             return Ok(());
         }
         let mut list = self.segments.list_owned();
-        let from = self.retained_from(&list, retention, now_ms, count_max)?;
+        let from = self.first_kept(&list, retention, removable, now_ms, count_max)?;
         let active = list.active().base;
         if retention.remove_consumed && from > active {
             // Replacing the active segment needs disk space, so free some first.
@@ -231,12 +285,23 @@ impl<B: Backend> Retainer<B> {
         (self.commit).seal_for_removal(&|offsets| offsets.start == active.base())
     }
 
-    /// Returns the first offset to keep: the base of a segment, or the log's next offset. At most `count_max` segments
-    /// lie below it.
+    /// Returns the first offset that `retention` would keep if no more segments were compressed.
     pub(crate) fn retained_from(
         &self,
         list: &SegmentList<B>,
         retention: &Retention,
+        now_ms: Option<u64>,
+    ) -> Result<Offset, BoxedError> {
+        self.first_kept(list, retention, Removable::Any, now_ms, usize::MAX)
+    }
+
+    /// Returns the first offset to keep: the base of a segment, or the log's next offset. At most `count_max` segments
+    /// lie below it.
+    fn first_kept(
+        &self,
+        list: &SegmentList<B>,
+        retention: &Retention,
+        removable: Removable,
         now_ms: Option<u64>,
         count_max: usize,
     ) -> Result<Offset, BoxedError> {
@@ -244,7 +309,7 @@ impl<B: Backend> Retainer<B> {
         let (entries, end) = (list.entries(), list.next_offset());
         let mut first = 0;
         if let Some(limit) = SizeLimit::of(retention, self.directory.options()) {
-            first = self.count_beyond(limit, list, 0)?;
+            first = self.count_removed(limit, removable, list, 0)?;
         }
         if retention.remove_consumed
             && let Some(consumed) = self.truncator.consumers().consumed_below()

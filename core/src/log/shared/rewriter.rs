@@ -1,11 +1,11 @@
 //! Rewrites sealed segments without some of their records, or compressed.
 
+mod backlog;
 mod compress;
 
 use std::sync::Arc;
 
 use self::compress::Progress;
-pub(crate) use self::compress::Step;
 use super::{
     directory::Directory,
     outbox::Outbox,
@@ -20,19 +20,15 @@ use crate::{
     segment::{RecordFilter, Removed, Rewritten, Segment, SegmentFiles},
     steps::pause,
     storage::Backend,
-    sync::{
-        Mutex, MutexGuard,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-        lock,
-    },
+    sync::{Mutex, MutexGuard, lock},
 };
 
 /// Replaces the files of sealed segments, for compaction, redaction and compression.
 pub(crate) struct Rewriter<B: Backend> {
-    /// Held for a whole compaction or redaction, for a step of a compression, and while the log is being closed.
+    /// Held for a whole compaction or redaction, and while the log is being closed.
     rewriting: Mutex<()>,
-    /// How many threads wait for `rewriting`.
-    waiting: AtomicUsize,
+    /// Held by the thread that waits for `compression`, which is not fair by itself.
+    next_compressor: Mutex<()>,
     compression: Mutex<Progress<B>>,
     truncator: Arc<Truncator<B>>,
     outbox: Arc<Outbox<B>>,
@@ -46,7 +42,7 @@ impl<B: Backend> Rewriter<B> {
         let writer = truncator.commit().writer();
         Self {
             rewriting: Mutex::default(),
-            waiting: 0.into(),
+            next_compressor: Mutex::default(),
             compression: Mutex::default(),
             truncator: Arc::clone(truncator),
             outbox: Arc::clone(outbox),
@@ -57,10 +53,7 @@ impl<B: Backend> Rewriter<B> {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, ()> {
-        self.waiting.fetch_add(1, Relaxed);
-        let rewriting = lock(&self.rewriting);
-        self.waiting.fetch_sub(1, Relaxed);
-        rewriting
+        lock(&self.rewriting)
     }
 
     /// Takes the rewriter's lock, so that no other thread rewrites segments. Also returns a slot that records all cuts
@@ -80,7 +73,7 @@ impl<B: Backend> Rewriter<B> {
         entry: &Arc<SegmentEntry<B>>,
         should_remove: &mut RecordFilter<'_>,
     ) -> Result<Option<Removed>, BoxedError> {
-        self.cancel_compression();
+        let _rewriting = self.begin_rewrite(entry.base);
         let backend = &*self.directory.begin_write()?;
         let written = match self.open_to_rewrite(entry) {
             Ok(segment) => {

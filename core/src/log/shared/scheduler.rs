@@ -6,6 +6,7 @@
 //! | worker | preallocates and maps space, and syncs when the sync interval is over |
 //! | sealer | seals full segments, and carries out awaited appends. Its syncs would make appends run out of mapped memory if the worker did them |
 //! | remover | removes expired segments |
+//! | compressor | compresses sealed segments |
 
 use std::{sync::Arc, time::Duration};
 
@@ -116,7 +117,7 @@ impl<B: Backend> Scheduler<B> {
         if !self.retainer.is_due() || self.worker.submit(|tasks| tasks.retain = true) {
             return Ok(());
         }
-        self.retainer.enforce_briefly(false)
+        self.retainer.enforce_briefly(false).map(drop)
     }
 
     /// Like [`Scheduler::after_roll`], for a call whose own work has succeeded. Fails only if it poisons the log.

@@ -131,8 +131,11 @@ impl<B: Backend> DiskSpace<B> {
             // Let the disk decide: ext4 takes more than it reports from root, and XFS creates no file near its end.
             let backend = self.directory.begin_write()?;
             let probe = |bytes| probe_space(&*backend, base, bytes);
-            // If other files have taken the cursor's space, a refusal would save nothing.
-            if is_drained || free >= OUTBOX_BYTES || probe(OUTBOX_BYTES).is_ok() {
+            // If other files have taken the cursor's space, a refusal helps only a log that can free some.
+            let options = self.directory.options();
+            let can_shrink =
+                is_drained || options.compress || options.retention.bytes_max.is_some();
+            if can_shrink || free >= OUTBOX_BYTES || probe(OUTBOX_BYTES).is_ok() {
                 let margin = self.margin_bytes();
                 let probed = probe((used + wanted + margin).saturating_sub(file_bytes));
                 probed.map_err(|e| Error::io("append to", backend.name(), e))?;

@@ -5,6 +5,7 @@ mod replace;
 
 use std::sync::{Arc, TryLockError};
 
+use self::copy::CutSpace;
 use super::{
     commit::GroupCommit,
     consumers::Consumers,
@@ -26,7 +27,7 @@ use crate::{
         remove_store, require_unheld, sync_directory,
     },
     storage::Backend,
-    sync::{Mutex, MutexGuard},
+    sync::{Mutex, MutexGuard, atomic::AtomicU64},
 };
 
 /// The maximum number of offsets in a gap that shares a segment with records. Each offset takes an index entry, so a
@@ -46,6 +47,8 @@ pub(crate) struct Truncator<B: Backend> {
     removing: Mutex<()>,
     /// Whether the directory had files of a repair when the log was opened. No repair runs while it is open.
     has_kept_files: bool,
+    /// See [`Truncator::take_lowest_replaced`].
+    lowest_replaced: AtomicU64,
     commit: Arc<GroupCommit<B>>,
     writer: Arc<Writer<B>>,
     consumers: Arc<Consumers<B>>,
@@ -64,6 +67,7 @@ impl<B: Backend> Truncator<B> {
         Self {
             removing: Mutex::default(),
             has_kept_files,
+            lowest_replaced: u64::MAX.into(),
             commit: Arc::clone(commit),
             writer: Arc::clone(writer),
             consumers: Arc::clone(consumers),
@@ -223,15 +227,33 @@ impl<B: Backend> Truncator<B> {
         }
         self.writer.flush_for_removal(&mut writer)?;
         leader.seal_all()?;
+        drop(list);
+        if let Some(end) = self.cut_at(&removing, &mut writer, next)? {
+            // Two complete cuts leave a usable log if the space does not become free, because a reader has the files.
+            self.cut_at(&removing, &mut writer, end)?;
+            self.cut_at(&removing, &mut writer, next)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the records from `next` on. If there is no space for that until the log is cut at the end of the same
+    /// segment, changes nothing and returns that end.
+    fn cut_at(
+        &self,
+        removing: &RemovalGuard<'_>,
+        writer: &mut WriterState<B>,
+        next: Offset,
+    ) -> Result<Option<Offset>, BoxedError> {
+        let list = self.segments.list_owned();
         // If `next` falls inside a gap, remove the whole gap frame, because a frame cannot be split. A shorter gap
         // frame takes its place.
-        let gap = self.gap_around(&mut writer, &list, next)?;
+        let gap = self.gap_around(writer, &list, next)?;
         let kept = gap.map_or(next, |gap| gap.first);
         let untouched = list.bases()[1..].partition_point(|&base| base < kept);
         // Open the new last segment while it is still sealed. This rebuilds a lost index, without which recovery would
         // take an incomplete batch at its end for a torn tail.
         let last = &list.entries()[untouched];
-        self.decompress_for_cut(&removing, last, kept)?;
+        self.decompress_for_cut(removing, last, kept)?;
         let ends_at = match last.next {
             Some(_) => Some(self.segments.open(last)?.next_offset()),
             None => None,
@@ -248,14 +270,19 @@ impl<B: Backend> Truncator<B> {
         memory::require(scanned_bytes.saturating_add(list_bytes + CUT_BUFFER_BYTES))?;
         self.directory.end_snapshot()?;
         let backend = self.directory.begin_write()?;
-        let copy = self.copy_for_cut(&backend, &mut writer, &list, kept)?;
+        let copy = self.copy_for_cut(&backend, writer, &list, kept)?;
         require_unheld(&*backend, &list.bases()[untouched..])?;
+        let copy = match copy {
+            CutSpace::Reserved(copy) => copy,
+            CutSpace::AfterCutAt(end) => return Ok(Some(end)),
+        };
         self.consumers.before_truncation(next)?;
         self.directory.write(|_| {
-            self.truncate_to(&mut writer, &list, next, gap, ends_at, copy)?;
+            self.truncate_to(writer, &list, next, gap, ends_at, copy)?;
             self.consumers.outbox().renew_source(next)
         })?;
-        self.remove_kept(&|base| base >= next || next == list.lowest())
+        self.remove_kept(&|base| base >= next || next == list.lowest())?;
+        Ok(None)
     }
 
     fn truncate_to(

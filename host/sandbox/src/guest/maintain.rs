@@ -13,6 +13,8 @@ use super::{Guest, Result, returned};
 
 /// How often a repair, or the rewrite of all segments, may read or write the whole log.
 const REWRITE_SCANS: u64 = 8;
+/// Compression may take as long as this many reads of the same bytes.
+const COMPRESSION_SCANS: u64 = 8;
 
 /// Encodes a time for the guest, which reads 0 as unknown.
 pub(super) fn time_arg(now_ms: Option<u64>) -> i64 {
@@ -64,22 +66,32 @@ impl Guest {
         call: impl FnOnce(&mut Self) -> Result<T>,
     ) -> Result<T> {
         self.set_time(now_ms)?;
-        self.store.data_mut().scans_left = (self.options.retention != Retention::new()).into();
+        self.store.data_mut().scans_left =
+            u64::from(self.options.retention != Retention::new()) + self.compression_scans();
         let result = call(self);
         self.store.data_mut().scans_left = 0;
         result
+    }
+
+    /// Returns the extensions of the time limit for a call that may compress: to close the log, to keep its size limit,
+    /// or to free a full disk.
+    #[inline]
+    pub(super) fn compression_scans(&self) -> u64 {
+        u64::from(self.options.compress) * COMPRESSION_SCANS
     }
 
     /// Removes a few of the segments that the log's retention no longer keeps. Returns whether more may be left. Set
     /// `is_requested` for a step of [`Guest::enforce_retention`].
     pub(crate) fn retain_briefly(&mut self, is_requested: bool) -> Result<bool> {
         let params = (self.handle, if is_requested { 2 } else { 0 });
-        let result = self.long_call(1, |exports| &exports.retain, params)?;
+        let scans = 1 + self.compression_scans();
+        let result = self.long_call(scans, |exports| &exports.retain, params)?;
         Ok(self.checked(result.into())? > 0)
     }
 
     pub(crate) fn enforce_retention(&mut self) -> Result<()> {
-        let result = self.long_call(1, |exports| &exports.retain, (self.handle, 1))?;
+        let scans = 1 + self.compression_scans();
+        let result = self.long_call(scans, |exports| &exports.retain, (self.handle, 1))?;
         self.nothing(result)
     }
 
@@ -118,7 +130,8 @@ impl Guest {
     ) -> Result<Offset> {
         let how = i32::from(removes) | (REMOVE_CONSUMED * i32::from(retention.remove_consumed));
         let params = (params.0, params.1, params.2, params.3, how);
-        let result = self.long_call(1, |exports| &exports.limit_disk, params)?;
+        let scans = 1 + self.compression_scans();
+        let result = self.long_call(scans, |exports| &exports.limit_disk, params)?;
         self.offset(result)
     }
 

@@ -9,7 +9,7 @@ use proglog::{
     report::Report,
 };
 use proglog_abi::Work;
-use proglog_engine::lock;
+use proglog_engine::{ErrorKind, lock};
 use serde::de::DeserializeOwned;
 
 use super::Runner;
@@ -81,7 +81,10 @@ impl Runner {
     ) -> Result<()> {
         let now_ms = self.or_now(now_ms);
         let _alone = lock(&self.turns.removing);
-        self.remove_in_steps(|guest| guest.retained_from(retention, now_ms).map(Some))?;
+        // What a size limit removes is known only once the guest has compressed.
+        let mut certain = retention.clone();
+        certain.bytes_max.take_if(|_| self.options.compress);
+        self.remove_in_steps(|guest| guest.retained_from(&certain, now_ms).map(Some))?;
         self.change(|guest| guest.enforce_retention_with(retention, now_ms))
     }
 
@@ -122,8 +125,19 @@ impl Runner {
         // On a full disk, a truncation needs the space of the files that it removes.
         self.read_pool.discard_all();
         self.change(|guest| {
-            let end = guest.end()?.max(guest.appended_end);
+            let visible_end = guest.end()?;
+            let end = visible_end.max(guest.appended_end);
             let truncated = guest.truncate_after(offset, expected);
+            // On a full disk, a refused truncation may have removed whole segments.
+            if truncated.as_ref().is_err_and(|it| it.is(ErrorKind::Io))
+                && guest.poison()?.is_none()
+                && let left = guest.end()?
+                && left < visible_end
+            {
+                return self
+                    .after_truncation(guest, Ok(()), left, left)
+                    .and(truncated);
+            }
             match next < end {
                 true => self.after_truncation(guest, truncated, next, next),
                 false => truncated,
@@ -195,7 +209,7 @@ impl Runner {
             });
             let result = result.inspect_err(|_| self.announce())?;
             if let Some(result) = result {
-                // A compaction or a redaction has interrupted the compression.
+                // The compression has left out the segment that was being rewritten.
                 self.compress_soon();
                 return Ok(result);
             }

@@ -1,125 +1,166 @@
-//! Measures a log's files, and holds appends back that would outrun the size limit.
+//! Measures a log's files. Keeps a running total, so that a new segment costs the same in a log of any length.
 
-use std::sync::Arc;
-
-use super::{REMOVED_BY_APPEND_MAX, Retainer};
-use crate::{
-    Offset, Result,
-    error::BoxedError,
-    log::shared::{
-        arrivals::RetentionCache,
-        segments::{SegmentEntry, SegmentList},
-    },
-    options::size_limit::SizeLimit,
-    segment::SegmentFiles,
-    storage::Backend,
-    sync::atomic::Ordering::SeqCst,
+use std::{
+    collections::VecDeque,
+    io,
+    sync::{Arc, Weak},
 };
 
+use super::Retainer;
+use crate::{
+    Error, Offset, Result,
+    error::BoxedError,
+    file_names::{index_name, store_name},
+    log::{
+        files::STATE_FILES,
+        shared::{
+            arrivals::RetentionCache,
+            segments::{SegmentEntry, SegmentList},
+            subscribers::Postponed,
+        },
+    },
+    memory,
+    options::size_limit::SizeLimit,
+    segment::SegmentFiles,
+    storage::{Access, Backend, BackendFile},
+    sync::lock,
+};
+
+/// The sizes of the sealed segments, in the order of the list.
+pub(super) struct SegmentSizes<B: Backend> {
+    /// How they were measured: see [`SizeLimit::block_bytes`].
+    block_bytes: Option<u64>,
+    sizes: VecDeque<Size>,
+    /// The segment that the last size belongs to.
+    newest: Weak<SegmentEntry<B>>,
+}
+
+/// A segment's place in the running total, which also includes the segments that have been removed.
+struct Size {
+    base: Offset,
+    total_before: u64,
+    bytes: u64,
+}
+
+impl<B: Backend> Default for SegmentSizes<B> {
+    fn default() -> Self {
+        Self {
+            block_bytes: None,
+            sizes: VecDeque::new(),
+            newest: Weak::new(),
+        }
+    }
+}
+
+impl<B: Backend> SegmentSizes<B> {
+    /// Returns the size of the first `count` segments.
+    fn bytes_of_first(&self, count: usize) -> u64 {
+        let last = self.sizes.range(..count).next_back();
+        last.map_or(0, |it| {
+            it.total_before + it.bytes - self.sizes[0].total_before
+        })
+    }
+
+    /// Forgets the segments that `list` does not have, and those from `replaced` on. The others begin the list.
+    fn forget_outdated(&mut self, list: &SegmentList<B>, replaced: Offset) {
+        while (self.sizes.pop_front_if(|it| it.base < list.lowest())).is_some() {}
+        // Any other change of the list replaces the newest segment's entry, or moves it.
+        let listed = (self.sizes.len().checked_sub(1)).and_then(|at| list.entries().get(at));
+        if listed.is_none_or(|it| Arc::as_ptr(it) != self.newest.as_ptr()) {
+            self.sizes.clear();
+        }
+        while self.sizes.pop_back_if(|it| it.base >= replaced).is_some() {}
+        if let Some(at) = self.sizes.len().checked_sub(1) {
+            self.newest = Arc::downgrade(&list.entries()[at]);
+        }
+    }
+}
+
 impl<B: Backend> Retainer<B> {
-    /// Returns whether [`Retainer::make_room_after`] must be called before the segment at `base` ends.
-    pub(crate) fn must_make_room_after(&self, base: Offset) -> bool {
-        // A browser's log has no retention of its own.
-        cfg!(not(target_os = "unknown"))
-            && self.directory.options().retention.bytes_max.is_some()
-            && self.room_after.load(SeqCst) != base.0
-    }
-
-    /// Waits until the size limit has room for a segment after the one at `base`, which a batch of `incoming_bytes`
-    /// bytes will begin. The caller holds no lock. Fails only if the log can take no more appends.
-    pub(crate) fn make_room_after(
-        &self,
-        base: Offset,
-        incoming_bytes: u64,
-    ) -> Result<(), BoxedError> {
-        let made = self.make_room(incoming_bytes);
-        self.room_after.store(base.0, SeqCst);
-        // The removal that follows each segment tries again, and reports the error where it can.
-        made.or_else(|e| self.directory.status().may_write().then_some(()).ok_or(e))
-    }
-
-    /// Enforces the size limit on a full disk, where no segment can end and make that due. Returns whether it has removed
-    /// a segment. The caller holds no lock.
-    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-    pub(crate) fn shrink_to_limit(&self) -> bool {
-        let options = self.directory.options();
-        let Some(limit) = SizeLimit::of(&options.retention, options) else {
-            return false;
-        };
-        let lowest = self.segments.list().lowest();
-        // Ignore errors: the append reports the full disk, and an error that matters poisons the log.
-        let _ = self.remove_beyond(limit, 0);
-        self.segments.list().lowest() > lowest
-    }
-
-    fn make_room(&self, incoming_bytes: u64) -> Result<(), BoxedError> {
-        let options = self.directory.options();
-        let Some(limit) = SizeLimit::of(&options.retention, options) else {
-            return Ok(());
-        };
-        // Measuring fails if a running removal takes one of the segments.
-        let listed = self.disk_bytes(&self.segments.list_owned(), limit.block_bytes);
-        // Read this after the list, which segments leave only while they are counted here.
-        let leaving_bytes = self.leaving_bytes.load(SeqCst);
-        if listed.is_ok_and(|bytes| bytes + leaving_bytes <= limit.crowded_bytes(options)) {
-            return Ok(());
-        }
-        self.remove_beyond(limit, incoming_bytes)
-    }
-
-    /// Removes segments that `limit` does not keep: all of them, or enough for the next segment or batch.
-    fn remove_beyond(&self, limit: SizeLimit, incoming_bytes: u64) -> Result<(), BoxedError> {
-        let options = self.directory.options();
-        let removing = self.truncator.lock();
-        // Sealing frees the preallocated space of full segments.
-        self.commit.seal_to_fewer_than(1)?;
-        let list = self.segments.list_owned();
-        let beyond = self.count_beyond(limit, &list, incoming_bytes)?;
-        // Leave a long backlog to later appends, but free more than the next segment takes. Emptied segments free little.
-        let wanted_bytes = (limit.slack_bytes(options).saturating_mul(2)).max(incoming_bytes);
-        let (mut count, mut freed_bytes) = (0, 0);
-        while count < beyond && (count < REMOVED_BY_APPEND_MAX || freed_bytes < wanted_bytes) {
-            freed_bytes += self.segment_bytes(&list.entries()[count], limit.block_bytes, (0, 0))?;
-            count += 1;
-        }
-        let from = list.bases()[count];
-        self.remove_before(&removing, list, from)
-    }
-
-    /// Returns whether an append has added to the log since it was opened, or is about to.
-    pub(super) fn has_grown(&self) -> bool {
-        self.commit.writer().has_appended() || self.room_after.load(SeqCst) != u64::MAX
-    }
-
-    /// Returns how many of the oldest segments `limit` does not keep.
+    /// Returns how many of the oldest segments `limit` does not keep, and the log's size without preallocated space.
+    /// Leaves out the segments after the one at `newest`.
     pub(super) fn count_beyond(
         &self,
         limit: SizeLimit,
         list: &SegmentList<B>,
+        newest: Offset,
         incoming_bytes: u64,
-    ) -> Result<usize, BoxedError> {
-        let newest = list.entries().iter().rev();
-        let sizes = newest.map(|it| self.segment_bytes(it, limit.block_bytes, (0, 0)));
-        Ok(list.entries().len() - limit.segments_kept(sizes, incoming_bytes)?)
+    ) -> Result<(usize, u64), BoxedError> {
+        // The last segment that counts always stays.
+        let last = list.bases()[1..].partition_point(|&base| base <= newest);
+        // A state file that cannot be opened must not keep the limit from removing anything.
+        let state_bytes = self.state_bytes(limit.block_bytes).unwrap_or(0);
+        let kept_bytes =
+            self.segment_bytes(&list.entries()[last], limit.block_bytes, (0, 0))? + state_bytes;
+        self.with_sizes(list, limit.block_bytes, |known| {
+            let bytes = known.bytes_of_first(last) + kept_bytes;
+            let beyond = known.sizes.partition_point(|it| {
+                let older_bytes = it.total_before - known.sizes[0].total_before;
+                limit.removes(bytes.saturating_sub(older_bytes), it.bytes, incoming_bytes)
+            });
+            (beyond.min(last), bytes)
+        })
     }
 
-    /// Returns the size of the files of all segments, with their preallocated space. See [`SizeLimit::block_bytes`].
+    /// Returns the size of the log's files, with their preallocated space. See [`SizeLimit::block_bytes`].
     pub(crate) fn disk_bytes(
         &self,
         list: &SegmentList<B>,
         block_bytes: Option<u64>,
     ) -> Result<u64, BoxedError> {
-        let (unsealed, mut total) = (self.segments.unsealed().count(), 0);
-        for (newer, entry) in list.entries().iter().rev().enumerate() {
-            let files = (newer <= unsealed).then(|| entry.files().clone()).flatten();
+        let sealed = (list.sealed_bases().len()).saturating_sub(self.segments.unsealed().count());
+        let mut total = self.with_sizes(list, block_bytes, |it| it.bytes_of_first(sealed))?;
+        for entry in &list.entries()[sealed..] {
+            let files = entry.files().clone();
             let unused = files.map_or(Ok((0, 0)), |it| it.unused_bytes())?;
             total += self.segment_bytes(entry, block_bytes, unused)?;
         }
-        Ok(total)
+        Ok(total + self.state_bytes(block_bytes)?)
+    }
+
+    /// Calls `ask` with the sizes of all segments of `list` but the active one. Measures only those that have changed.
+    fn with_sizes<T>(
+        &self,
+        list: &SegmentList<B>,
+        block_bytes: Option<u64>,
+        ask: impl FnOnce(&SegmentSizes<B>) -> T,
+    ) -> Result<T, BoxedError> {
+        let (_wakes, mut known) = (Postponed::begin(), lock(&self.sizes));
+        // A read-only log does not learn which segments its writer has rewritten.
+        if known.block_bytes != block_bytes || self.directory.status().is_read_only() {
+            known.block_bytes = block_bytes;
+            known.sizes.clear();
+        }
+        known.forget_outdated(list, self.truncator.take_lowest_replaced());
+        for entry in &list.entries()[known.sizes.len()..list.sealed_bases().len()] {
+            let size = Size {
+                base: entry.base,
+                total_before: known
+                    .sizes
+                    .back()
+                    .map_or(0, |it| it.total_before + it.bytes),
+                bytes: self.segment_bytes(entry, block_bytes, (0, 0))?,
+            };
+            if known.sizes.len() == known.sizes.capacity() {
+                memory::require(2 * known.sizes.len() * size_of::<Size>())?;
+            }
+            known.sizes.push_back(size);
+            known.newest = Arc::downgrade(entry);
+        }
+        Ok(ask(&known))
+    }
+
+    /// Returns the size of the log's state files, such as that of its consumers.
+    fn state_bytes(&self, block_bytes: Option<u64>) -> Result<u64, BoxedError> {
+        let Some(block) = block_bytes else {
+            return Ok(0);
+        };
+        let lengths = STATE_FILES.iter().map(|it| self.file_bytes(it.name));
+        lengths.map(|it| Ok(it?.next_multiple_of(block))).sum()
     }
 
     /// Returns the size of a segment whose store and index have `unused` bytes after their contents.
-    fn segment_bytes(
+    pub(super) fn segment_bytes(
         &self,
         entry: &Arc<SegmentEntry<B>>,
         block_bytes: Option<u64>,
@@ -132,7 +173,10 @@ impl<B: Backend> Retainer<B> {
                 known.store_bytes = entry.next.and(Some(bytes));
             };
             return match known.store_bytes {
-                None => Ok(self.inspect(entry, ask, keep)?.unwrap_or(0)),
+                None => match self.inspect(entry, ask, keep) {
+                    Ok(bytes) => Ok(bytes.unwrap_or(0)),
+                    Err(e) => Ok(self.lengths_after(e, entry.base)?.0),
+                },
                 Some(bytes) => Ok(bytes),
             };
         };
@@ -140,9 +184,31 @@ impl<B: Backend> Retainer<B> {
             known.disk_bytes = entry.next.and(Some(bytes));
         };
         let (store, index) = match known.disk_bytes {
-            None => (self.inspect(entry, SegmentFiles::disk_bytes, keep)?).unwrap_or_default(),
+            None => match self.inspect(entry, SegmentFiles::disk_bytes, keep) {
+                Ok(bytes) => bytes.unwrap_or_default(),
+                Err(e) => self.lengths_after(e, entry.base)?,
+            },
             Some(bytes) => bytes,
         };
         Ok((store + unused.0).next_multiple_of(block) + (index + unused.1).next_multiple_of(block))
+    }
+
+    /// Returns the lengths of the files of a segment that has failed to open with `e`, because it must not keep a limit
+    /// from removing anything. The index may have holes, so it counts as no longer than the store.
+    fn lengths_after(&self, e: BoxedError, base: Offset) -> Result<(u64, u64), BoxedError> {
+        if e.is_not_found() || e.is_would_block() || e.is_out_of_memory() {
+            return Err(e);
+        }
+        let store = self.file_bytes(&store_name(base))?;
+        Ok((store, self.file_bytes(&index_name(base))?.min(store)))
+    }
+
+    /// Returns the length of a file, or 0 if it is missing.
+    fn file_bytes(&self, name: &str) -> Result<u64, BoxedError> {
+        let file = self.directory.backend().open(name, Access::Read);
+        match file.and_then(|it| it.len()) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(0),
+            length => length.map_err(|e| Error::io("inspect", name, e).unchanged()),
+        }
     }
 }

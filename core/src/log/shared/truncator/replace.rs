@@ -10,6 +10,7 @@ use crate::{
     log::shared::segments::SegmentEntry,
     segment::{Removed, Rewritten, decompress, require_unheld},
     storage::{Backend, BackendFile},
+    sync::atomic::Ordering::SeqCst,
 };
 
 impl<B: Backend> Truncator<B> {
@@ -28,6 +29,7 @@ impl<B: Backend> Truncator<B> {
         let install = |backend: &B| written.install(backend).map(|()| true);
         let replaced =
             (self.segments).replace_files(entry, || self.directory.write_retryable(install));
+        self.lowest_replaced.fetch_min(entry.base.0, SeqCst);
         // After any other error, recovery needs the files to see how far the replacement came.
         if replaced
             .as_ref()
@@ -36,6 +38,11 @@ impl<B: Backend> Truncator<B> {
             written.discard(backend);
         }
         Ok(replaced?.then_some(written.removed))
+    }
+
+    /// Returns the lowest segment whose files were replaced since the last call, or the highest possible offset.
+    pub(crate) fn take_lowest_replaced(&self) -> Offset {
+        Offset(self.lowest_replaced.swap(u64::MAX, SeqCst))
     }
 
     /// Makes the segment plain that will be the last after a cut at `kept`. If it loses no record, it may stay compressed,
