@@ -241,7 +241,7 @@ fn it_goes_only_where_nothing_is() {
         );
     }
     assert!(!source.join("made").exists());
-    fs::create_dir(root.path().join("copy.unfinished")).unwrap();
+    fs::create_dir_all(root.path().join("copy.unfinished/photos")).unwrap();
     let refused = log.snapshot(root.path().join("copy"));
     assert!(
         matches!(refused, Err(Error::InvalidArgument(_))),
@@ -249,6 +249,20 @@ fn it_goes_only_where_nothing_is() {
     );
     assert!(!root.path().join("copy").exists());
     assert_eq!(held(&source), [(0, "a".to_owned())]);
+}
+
+#[test]
+fn a_copy_that_was_killed_before_its_marker_is_replaced() {
+    let root = tempdir().unwrap();
+    let log = Log::open(root.path().join("log"), options()).unwrap();
+    append(&log, &["a"]);
+    let (copy, left) = (
+        root.path().join("copy"),
+        root.path().join("copy.unfinished"),
+    );
+    fs::create_dir(&left).unwrap();
+    log.snapshot(&copy).unwrap();
+    assert!(held(&copy).len() == 1 && !left.exists());
 }
 
 #[test]

@@ -35,10 +35,7 @@ pub use self::{
     system::created,
     tools::{
         backup::{
-            restore::{
-                Restore, Restored,
-                staging::{check_not_unpacking, remove_unpacked},
-            },
+            restore::{Restore, Restored, staging::remove_unpacked},
             snapshot::{
                 CopiedStreams, DirectoryCopy,
                 archive::{Archived, write_archive},

@@ -323,12 +323,40 @@ fn a_redaction_removes_or_reports_what_a_killed_restore_has_unpacked() {
 }
 
 #[test]
-fn no_server_starts_empty_after_a_killed_restore() {
-    let volume = tempfile::tempdir().unwrap();
-    fs::create_dir(volume.path().join("streams.restoring")).unwrap();
-    let started =
-        proglog_harness::Server::try_start(crate::program::serve("native", volume.path(), &[]));
-    assert!(started.is_err_and(|it| it.contains("has not ended")));
+fn no_writer_starts_empty_after_a_killed_restore() {
+    let mut site = Site::new("native", &[]);
+    site.create("a", &[], &message(1));
+    site.stop();
+    let archive = archive_of(&site.dir);
+    for (name, args) in [("all", &[][..]), ("one", &["--stream", "a"])] {
+        let directory = site.beside(name);
+        let mut command = proglog("native", "restore", &[&"-", &"--dir", &directory]);
+        command.args(args);
+        let mut restore = Running::start(command);
+        restore.write(&archive[..2048]);
+        wait_until("a file is unpacked", || {
+            directory.join("streams.restoring/.in-snapshot").exists()
+        });
+        restore.kill();
+        let assert_refused = || {
+            let serve = crate::program::serve("native", &directory, &[]);
+            let started = proglog_harness::Server::try_start(serve);
+            assert!(started.is_err_and(|it| it.contains("unfinished copy")));
+            for engine in ["native", "wasm"] {
+                let (_, said) = failed(proglog(engine, "append", &[&directory]), b"new\n");
+                assert!(said.contains("unfinished copy"), "{said}");
+            }
+            Log::open(&directory, Options::new()).unwrap_err();
+        };
+        assert_refused();
+        // A restore that fails does not make up for the interrupted one.
+        let command = proglog("native", "restore", &[&"-", &"--dir", &directory]);
+        assert_eq!(failed(command, &archive[..2048]).0, 1);
+        assert_refused();
+        assert_restores(&archive, &directory, args);
+        assert_eq!(stored(&directory, "a").len(), 1);
+        Log::open(&directory, Options::new()).unwrap();
+    }
 }
 
 #[test]

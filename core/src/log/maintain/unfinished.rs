@@ -93,7 +93,10 @@ impl Unfinished {
                 Err(e) if e.kind() != io::ErrorKind::AlreadyExists => {
                     return Err(failed("create directory", &directory, e).into());
                 }
-                Err(_) if !is_marked(&directory) => return Err(in_progress(&directory)),
+                // A copy that was killed before it wrote its marker has left an empty directory.
+                Err(_) if !is_marked(&directory) && !is_empty(&directory) => {
+                    return Err(in_progress(&directory));
+                }
                 _ => {}
             }
         }
@@ -146,6 +149,7 @@ impl Unfinished {
     /// [`Error::Io`], for example when something else was created at the destination in the meantime.
     pub fn move_to_destination(&mut self) -> Result<()> {
         if self.directory != self.destination {
+            // Windows cannot rename a directory with an open file.
             let was_locked = !system::MOVES_OPEN_FILES && self.mark.take().is_some();
             // This replaces an empty directory, but fails if the directory has files.
             let renamed = uninterrupted(|| system::rename(&self.directory, &self.destination));
@@ -165,21 +169,21 @@ impl Unfinished {
         self.is_kept = true;
     }
 
-    /// Removes the marker file and renames the directory to the destination, durably. The caller must sync the files in
+    /// Renames the directory to the destination and removes the marker file, durably. The caller must sync the files in
     /// it first.
     ///
     /// # Errors
     ///
     /// [`Error::Io`], for example when something else was created at the destination in the meantime.
     pub fn finish(mut self) -> Result<()> {
+        // Rename first, because the next copy would refuse to remove a sibling without a marker.
+        self.move_to_destination()?;
         self.owner.apply(&self.directory, false)?;
         self.owner.apply_to_directory(&self.directory)?;
         let mark = self.directory.join(CopyOwner::MARK);
         uninterrupted(|| fs::remove_file(&mark)).map_err(|e| failed("remove", &mark, e))?;
-        // Windows cannot rename a directory with an open file.
         self.mark = None;
-        let synced = sync_directory(&self.directory).map_err(Error::from);
-        let finished = synced.and_then(|()| self.move_to_destination());
+        let finished = sync_directory(&self.directory).map_err(Error::from);
         // After an error, restore the marker so that `drop` can remove the copy. If that fails, keep the copy: a
         // half-removed copy without a marker would look complete.
         self.is_kept = finished.is_ok()
@@ -332,6 +336,11 @@ fn check_destination(
 fn is_marked(directory: &Path) -> bool {
     let mark = system::symlink_metadata(&directory.join(CopyOwner::MARK));
     mark.is_ok_and(|it| it.is_file() && it.len() == 0)
+}
+
+fn is_empty(directory: &Path) -> bool {
+    system::symlink_metadata(directory).is_ok_and(|it| it.is_dir())
+        && content(directory).is_ok_and(|it| it.is_empty())
 }
 
 /// Returns whether `entry` has a name that a copy could have created.

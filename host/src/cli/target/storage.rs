@@ -23,7 +23,7 @@ use proglog_engine::{
 };
 use proglog_follow::Destination;
 use proglog_server::{
-    EngineKind, Home, check_not_unpacking,
+    EngineKind, Home,
     journal::wait_for_stream,
     metadata::{self, DirectStreams, Removal, StreamPath, Truncation},
     remove_unpacked,
@@ -590,7 +590,6 @@ impl EngineArgs {
             ));
         }
         let storage = Storage::at(self, path);
-        storage.directory().map(check_not_unpacking).transpose()?;
         (storage
             .directory()
             .map(metadata::check_servable)

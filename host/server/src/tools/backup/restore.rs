@@ -287,13 +287,7 @@ impl Restore<'_> {
             }
         }
         match &selection.one {
-            Some((_, config)) => {
-                // Other commands recognize a server's directory by its log at `/`.
-                if lost::has_no_store(&DISK, self.server) && to.mark()?.is_none() {
-                    to.backend.write("0.store", b"")?;
-                }
-                swap::replace_stream(&staged, config, &to)?;
-            }
+            Some((_, config)) => swap::replace_stream(&staged, config, &to)?,
             None => {
                 let names = file_names(&selection.streams);
                 let removed = swap::replace_all(&staged, &names, &to)?;

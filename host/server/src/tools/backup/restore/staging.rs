@@ -39,19 +39,6 @@ pub(crate) const DIRECTORY: &str = "streams.restoring";
 /// The name of the copy of a single stream, in the copy's `streams`. No stream's directory begins with a dot.
 pub(super) const SINGLE_STREAM: &str = ".restored";
 
-/// Fails if a restore into a directory without logs has not ended, because a server would then start empty.
-pub fn check_not_unpacking(server: &Path) -> Result<()> {
-    let path = server.join(DIRECTORY);
-    match path.exists() && lost::has_no_store(&DISK, server) {
-        true => Err(super::refuse(format!(
-            "a restore into {} has not ended; wait for it or repeat it, or remove {} to start without records",
-            server.display(),
-            path.display()
-        ))),
-        false => Ok(()),
-    }
-}
-
 /// Removes what an interrupted restore has unpacked. The caller must hold the lock of the server's directory.
 pub fn remove_unpacked(server: &Path) -> Result<()> {
     for path in [server.join(DIRECTORY), server.join(STREAMS).join(RESTORING)] {
@@ -123,21 +110,37 @@ pub(super) struct Staging {
     elsewhere: Option<PathBuf>,
     /// Syncs the file system of its streams.
     sync: Option<SharedSync>,
+    /// The server's directory, if this restore has marked it as unfinished.
+    marked: Option<Home>,
+    _admission: Option<CopyOwner>,
     _server_lock: Guard,
 }
 
 impl Staging {
-    /// Creates the server's directory too if it is missing, and locks it unless the caller has its `lock`.
+    /// Creates the server's directory too if it is missing, and locks it unless the caller has its `lock`. Marks a
+    /// directory without a log as unfinished, because a writer would begin an empty log there after an interruption.
     pub(super) fn create(server: &Path, lock: Option<Guard>) -> Result<Self> {
         DISK.create_root(server)?;
         let lock = lock.map_or_else(|| lock_server(server), Ok)?;
-        remove_unpacked(server)?;
+        let anchored = proglog::storage::FsBackend::anchored(server);
+        let home = Home::directory(EngineKind::Native, &anchored);
+        let needs_mark = lost::has_no_store(&DISK, server) && home.mark()?.is_none();
         let mut staging = Self {
-            path: proglog::storage::FsBackend::anchored(server).join(DIRECTORY),
+            path: anchored.join(DIRECTORY),
             elsewhere: None,
             sync: None,
+            _admission: home.admit(),
+            marked: needs_mark.then_some(home),
             _server_lock: lock,
         };
+        if needs_mark {
+            let mark = server.join(CopyOwner::MARK);
+            (DISK
+                .write(&mark, b"")
+                .and_then(|()| DISK.sync_directory(server)))
+            .map_err(|it| failed("write", &mark, &it))?;
+        }
+        remove_unpacked(server)?;
         let (path, streams) = (staging.path.clone(), server.join(STREAMS));
         (DISK.create_directory(&path)).map_err(|it| failed("create", &path, &it))?;
         if streams.exists() && !can_move(&path, &streams) {
@@ -243,6 +246,12 @@ impl Drop for Staging {
         for path in self.elsewhere.iter().chain([&self.path]) {
             // Ignore errors: the next restore or server removes it.
             let _ = DISK.remove(path);
+        }
+        // The swap has not begun if the marker is still empty. Ignore errors: the next restore removes it.
+        if let Some(server) = &self.marked
+            && server.mark().is_ok_and(|it| it == Some(Vec::new()))
+        {
+            let _ = server.remove_mark();
         }
     }
 }

@@ -5,6 +5,7 @@
 //!
 //! | first line | state |
 //! |---|---|
+//! | none | the snapshot is being copied into a directory without a log. The swap has not begun |
 //! | `restore NAME` | one stream is being replaced |
 //! | `restore-all` | the old streams are being renamed like deleted ones |
 //! | `restore` | that is done, so any stream in place is from the snapshot. A line follows for each stray log that stays |
@@ -30,7 +31,7 @@ use crate::{
     log::{Lives, Unreadable},
     metadata::{
         config::{Config, home_of},
-        manifest, positions, seal,
+        lost, manifest, positions, seal,
     },
     storage::{
         directory::{Entry, ServerDirectory, is_own, vacate},
@@ -61,7 +62,7 @@ pub(crate) fn replace_all(
 ) -> Result<BTreeSet<String>> {
     let mut removed = BTreeSet::new();
     if strays_in_mark(server)?.is_none() {
-        if server.mark()?.is_none() {
+        if has_not_begun(server)? {
             empty_journal(server)?;
         }
         server.set_mark(KEEPING_MARK)?;
@@ -86,18 +87,18 @@ pub(crate) fn replace_stream(staged: &Home, config: &Config, server: &Home) -> R
         home_of(server, &config.name)?,
     );
     let _admission = server.admit();
-    match server.mark()? {
-        Some(found) if found != mark.as_bytes() => server.check_finished()?,
-        Some(_) => {}
+    if has_not_begun(server)? {
         // Empty the journal, so that none of its records is replayed onto the restored stream.
-        None => drop(Standalone::empty_journal(
-            server.clone(),
-            Options::new(),
-            Unreadable::Refuse,
-        )?),
+        Standalone::empty_journal(server.clone(), Options::new(), Unreadable::Refuse)?;
+    } else if server.mark()?.as_deref() != Some(mark.as_bytes()) {
+        server.check_finished()?;
     }
     server.set_mark(&mark)?;
     let ((disk, path), to) = (place(server)?, path_of(&home)?);
+    // Other commands recognize a server's directory by its log at `/`.
+    if lost::has_no_store(&**disk, path) {
+        server.backend.write("0.store", b"")?;
+    }
     server.backend.create_directory(&path.join(STREAMS))?;
     // Otherwise the server would remove the stream again, if it had expired when the server stopped.
     seal::unlist_expired(server, config.id)?;
@@ -130,6 +131,12 @@ pub(super) fn remove_unfinished(server: &Home) -> Result<()> {
         remove_logs(server, &replaced_entries(server, &none)?, &none)?;
     }
     Ok(())
+}
+
+/// Returns whether no swap was interrupted in this directory, and no other kind of copy has left a log there.
+fn has_not_begun(server: &Home) -> Result<bool> {
+    let (disk, path) = place(server)?;
+    Ok((server.mark()?).is_none_or(|it| it.is_empty() && lost::has_no_store(&**disk, path)))
 }
 
 /// Returns the configuration that names a replaced stream's directory. A life number there would record a deletion.
