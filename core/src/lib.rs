@@ -179,11 +179,11 @@ pub mod embed {
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     pub use crate::storage::fs::JournalOwner;
     pub use crate::{
-        file_names::{COMPRESSED_FORMAT, CURSOR_FILES, may_be_index, may_be_store},
+        file_names::{COMPRESSED_FORMAT, may_be_index, may_be_store},
         log::{
             AgeClock, Claims, CommitBatching, ExternalSync, FileKind, HistorySource, LastBatches,
-            Progress, ReadHistory, STATE_FILES, ScanTruncation, Sequencer, StateFile,
-            offset_after_removal,
+            MANIFEST_FILE, MANIFEST_SIGN, Progress, ReadHistory, STATE_FILES, ScanTruncation,
+            Sequencer, StateFile, has_manifest_checksum, offset_after_removal,
         },
         segment::{Extension, LogEnd},
         storage::compressed::Compressed,
@@ -191,8 +191,9 @@ pub mod embed {
     #[cfg(not(target_family = "wasm"))]
     pub use crate::{
         log::{
-            Alarm, AppendQueue, AppendTarget, Inbox, Postponed, Sleeper, Subscribers, TimedWake,
-            Truncation, Unfinished, Waiting, Worker, retention_interval, wait_for_journal,
+            Alarm, AppendQueue, AppendTarget, HeldFile, HeldLog, Inbox, Postponed, Sleeper,
+            Subscribers, TimedWake, Truncation, Unfinished, Waiting, Worker, retention_interval,
+            wait_for_journal,
         },
         storage::fs::{CopyOwner, system},
     };

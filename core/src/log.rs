@@ -39,6 +39,7 @@ mod history;
 mod interleavings;
 #[cfg(not(target_family = "wasm"))]
 mod journal;
+mod manifest;
 mod shared;
 
 use std::sync::Arc;
@@ -48,7 +49,7 @@ use self::shared::Shared;
 pub use self::{
     awaited::Appending,
     journal::wait_for_journal,
-    maintain::Unfinished,
+    maintain::{HeldFile, HeldLog, Unfinished},
     shared::{
         awaited::queue::{AppendQueue, AppendTarget},
         background::retention_interval,
@@ -69,6 +70,7 @@ pub use self::{
         Compacted, CompactedSegment, Compaction, Kept, LeftAlone, LeftAloneReason, Lost, Repair,
         SetAside, SetAsideReason,
     },
+    manifest::{MANIFEST_FILE, MANIFEST_SIGN, has_manifest_checksum},
     position::Position,
     scan::Scan,
     shared::{

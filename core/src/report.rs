@@ -12,7 +12,8 @@ pub struct Report {
     /// The examined segments, lowest first.
     pub segments: Vec<SegmentReport>,
     /// The names of the log's other files that are damaged or missing, such as `proglog.consumers`. Only
-    /// [`Log::verify`](crate::Log::verify) checks them.
+    /// [`Log::verify`](crate::Log::verify) checks them. The recovery report of a [snapshot](crate::Log::snapshot) has the
+    /// files that it has lost.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub damaged_files: Vec<String>,
 }

@@ -3,7 +3,10 @@
 
 use std::io;
 
-use super::shared::{consumers, outbox};
+use super::{
+    manifest,
+    shared::{consumers, outbox},
+};
 use crate::{
     Error, Offset, Result,
     error::BoxedError,
@@ -51,6 +54,8 @@ pub struct StateFile {
     pub(crate) bytes_max: usize,
     /// Returns whether these contents are usable. A crash never leaves others.
     pub(crate) is_intact: fn(&[u8]) -> bool,
+    /// Returns whether the parts that usable contents can do without, such as a cursor's other slot, are valid too.
+    pub(crate) has_spares: fn(&[u8]) -> bool,
     /// Whether a log with compressed segments is damaged without the file.
     pub(crate) marks_compression: bool,
     /// Returns the contents for a copy of the log that ends at this offset.
@@ -66,6 +71,7 @@ pub static STATE_FILES: &[StateFile] = &[
         loses: "nothing",
         bytes_max: COMPRESSED_FORMAT.len() + 1,
         is_intact: |contents| contents == COMPRESSED_FORMAT,
+        has_spares: |_| true,
         marks_compression: true,
         for_copy: |_, _| COMPRESSED_FORMAT.to_vec(),
         repaired: |_, _| COMPRESSED_FORMAT.to_vec(),
@@ -76,6 +82,7 @@ pub static STATE_FILES: &[StateFile] = &[
                 a queue keeps no records for it",
         bytes_max: consumers::FILE_BYTES_MAX,
         is_intact: consumers::is_intact,
+        has_spares: consumers::has_spares,
         marks_compression: false,
         for_copy: consumers::for_copy,
         repaired: |contents, _| consumers::repaired(contents),
@@ -85,6 +92,7 @@ pub static STATE_FILES: &[StateFile] = &[
         loses: "which records were shipped; those that the log still has are shipped again as new ones",
         bytes_max: outbox::FILE_BYTES,
         is_intact: outbox::is_intact,
+        has_spares: outbox::has_spares,
         marks_compression: false,
         // Opening the copy lowers the cursor.
         for_copy: |contents, _| contents,
@@ -130,6 +138,12 @@ impl StateFile {
     #[must_use]
     pub fn is_intact(&self, contents: &[u8]) -> bool {
         (self.is_intact)(contents)
+    }
+
+    /// Returns whether the segments tell what the file must contain, so that a repair loses nothing.
+    #[must_use]
+    pub fn is_derived(&self) -> bool {
+        self.marks_compression
     }
 
     /// Returns the file's contents for a copy of the log that ends at `end`, or `None` if the log has no such file. Call
@@ -215,6 +229,7 @@ pub(crate) fn repair_files(
     bases: &[Offset],
 ) -> Result<Vec<String>, BoxedError> {
     let mut repaired = Vec::new();
+    manifest::accept_losses(backend, bases)?;
     for file in STATE_FILES {
         match file.plan_repair(backend, bases)?.as_deref() {
             None => continue,
@@ -269,7 +284,7 @@ fn cannot_read(backend: &impl Backend, name: &str) -> BoxedError {
     Error::io("read", format!("{}/{name}", backend.name()), e).unchanged()
 }
 
-fn has_compressed(backend: &impl Backend, bases: &[Offset]) -> Result<bool, BoxedError> {
+pub(crate) fn has_compressed(backend: &impl Backend, bases: &[Offset]) -> Result<bool, BoxedError> {
     for &base in bases {
         match Compressed::open(backend, base).map_err(BoxedError::from) {
             Ok(Some(_)) => return Ok(true),

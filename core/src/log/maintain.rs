@@ -17,9 +17,12 @@ mod snapshot;
 #[cfg(not(target_family = "wasm"))]
 mod unfinished;
 
-#[cfg(not(target_family = "wasm"))]
-pub use self::unfinished::Unfinished;
 pub use self::{
     compact::{Compacted, CompactedSegment, Compaction, LeftAlone, LeftAloneReason},
     repair::{Kept, Lost, Repair, SetAside, SetAsideReason},
+};
+#[cfg(not(target_family = "wasm"))]
+pub use self::{
+    snapshot::{HeldFile, HeldLog},
+    unfinished::Unfinished,
 };

@@ -118,7 +118,7 @@ impl<B: Backend> Shared<B> {
         options.check()?;
         options.fit_segments();
         let read_only = read_only || backend.is_read_only();
-        let opened = if read_only {
+        let mut opened = if read_only {
             #[cfg(not(target_family = "wasm"))]
             if let Some(directory) = backend.path() {
                 super::wait_for_journal(directory, &options)?;
@@ -127,6 +127,9 @@ impl<B: Backend> Shared<B> {
         } else {
             open_to_write(&backend, &options)?
         };
+        if opened.is_snapshot {
+            super::manifest::report_losses(&backend, &mut opened, read_only)?;
+        }
         let list = SegmentList::new(&opened.sealed, opened.active.files())?;
         let status = Arc::new(Status::new(read_only));
         let directory = Arc::new(Directory::new(

@@ -27,6 +27,23 @@ impl<B: Backend> Segment<B> {
         next: Offset,
         options: &Options,
     ) -> Result<(), BoxedError> {
+        let name = index_name(base);
+        let made = rewritten_name(&name);
+        let mut out = SequentialWriter::new(backend, &made)?;
+        Self::full_index(backend, base, next, options, &mut |it| out.put(it))?;
+        out.finish()?;
+        replace_file(backend, &made, &name)?;
+        sync_directory(backend)
+    }
+
+    /// Passes the bytes of the index that [`Segment::extend_index_to`] writes to `put`.
+    pub(crate) fn full_index(
+        backend: &B,
+        base: Offset,
+        next: Offset,
+        options: &Options,
+        put: &mut dyn FnMut(&[u8]) -> Result<(), BoxedError>,
+    ) -> Result<(), BoxedError> {
         let place = Place::Sealed { next };
         let gap_from = Self::gap_before(backend, next)?;
         let (store, index) = Self::open_files(backend, base, place, false, options)?;
@@ -40,19 +57,14 @@ impl<B: Backend> Segment<B> {
             start,
             options,
         )?;
-        let name = index_name(base);
-        let made = rewritten_name(&name);
-        let mut out = SequentialWriter::new(backend, &made)?;
-        out.put(&scanned.entries)?;
+        put(&scanned.entries)?;
         let there = scanned.entries.len() as u64 / ENTRY_BYTES;
         for n in there..gap_from.unwrap_or(next).since(base) {
             let Ok(relative) = u32::try_from(n) else {
                 return Err(Error::IndexFull { entries: n }.into());
             };
-            out.put(&encode_entry(relative, scanned.end))?;
+            put(&encode_entry(relative, scanned.end))?;
         }
-        out.finish()?;
-        replace_file(backend, &made, &name)?;
-        sync_directory(backend)
+        Ok(())
     }
 }

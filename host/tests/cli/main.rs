@@ -36,6 +36,7 @@ mod info;
 mod interrupted;
 mod journal;
 mod journal_kills;
+mod log_files;
 mod lost_files;
 mod manifests;
 mod newer_format;

@@ -36,7 +36,7 @@ fn a_snapshot_that_lacks_a_file_is_refused(engine: &str) {
         ("4.store 4.index", "4.store"),
         ("0.store 0.index", "0.store"),
         ("4.store 4.index streams.manifest", "streams.manifest"),
-        // The library and earlier releases write no manifest.
+        // Earlier releases wrote no manifest.
         ("4.store streams.manifest .in-snapshot", "4.store"),
     ] {
         let (log, snapshot) = with_snapshot(engine);

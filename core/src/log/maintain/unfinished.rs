@@ -11,6 +11,7 @@ use crate::storage::fs::system::LogOwner;
 use crate::{
     Error, Result,
     error::BoxedError,
+    log::files::FileKind,
     storage::{
         FsBackend,
         fs::{
@@ -346,13 +347,11 @@ fn is_empty(directory: &Path) -> bool {
 /// Returns whether `entry` has a name that a copy could have created.
 fn is_copied(entry: &DirEntry) -> bool {
     let name = entry.file_name().to_string_lossy().into_owned();
-    let after_base = name.trim_start_matches(|it: char| it.is_ascii_digit());
-    let has = |name: &str, stem| {
-        (name.strip_prefix(stem)).is_some_and(|it| it.is_empty() || it.starts_with('.'))
-    };
-    after_base.len() < name.len() && (has(after_base, ".store") || has(after_base, ".index"))
-        || crate::file_names::CURSOR_FILES.contains(&&*name)
-        || COPIED.into_iter().any(|stem| has(&name, stem))
+    let has =
+        |stem| (name.strip_prefix(stem)).is_some_and(|it| it.is_empty() || it.starts_with('.'));
+    // A repair of the copy may have kept a damaged file, and a server's tools write files under a temporary name.
+    let original = name.split(".damaged-").next().unwrap_or_default();
+    FileKind::of(original.trim_end_matches(".new")).is_some() || COPIED.into_iter().any(has)
 }
 
 /// Creates and locks the marker file, or locks the one that an interrupted copy left.

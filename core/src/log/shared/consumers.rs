@@ -12,7 +12,7 @@ use std::{
 };
 
 use self::table::{Entry, Table};
-pub(crate) use self::table::{FILE_BYTES_MAX, for_copy, is_intact, repaired};
+pub(crate) use self::table::{FILE_BYTES_MAX, for_copy, has_spares, is_intact, repaired};
 pub use self::{claims::Claims, table::Progress};
 use super::{
     cursor::{Cursor, CursorFile},
@@ -268,19 +268,6 @@ impl<B: Backend> Consumers<B> {
         let damaged = io::Error::new(io::ErrorKind::InvalidData, advice);
         self.file.failed("read", self.directory.backend(), damaged)
     }
-}
-
-/// Returns the names and contents of the state files, for a copy of the log that ends at `end`.
-#[cfg(not(target_family = "wasm"))]
-pub(crate) fn files_for_copy(
-    backend: &impl Backend,
-    end: Offset,
-) -> Result<Vec<(&'static str, Vec<u8>)>, BoxedError> {
-    let mut files = Vec::new();
-    for file in (crate::log::STATE_FILES.iter()).filter(|it| !it.marks_compression) {
-        files.extend(file.for_copy(backend, end)?.map(|it| (file.name, it)));
-    }
-    Ok(files)
 }
 
 /// Ends a round of writes when it is dropped, even in a panic.

@@ -13,7 +13,7 @@ use crate::{
     file_names::CUT_SUFFIX,
     log::files::read_whole,
     segment::sync_directory,
-    storage::{Access, Backend, BackendFile, replace::write_cut_copy},
+    storage::{Access, Backend, BackendFile, replace::write_cut_copy, zeros},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
@@ -147,6 +147,13 @@ impl CursorFile {
         let positions = (0..self.places_max).map(|place| self.position(place));
         (positions.take_while(|&at| at < contents.len()))
             .map(move |at| [slot(at), slot(at + BLOCK_BYTES)])
+    }
+
+    /// Returns whether each place in the file's `contents` has two valid slots, or was never written.
+    pub(crate) fn has_spares(&self, contents: &[u8]) -> bool {
+        self.places(contents).all(|slots| {
+            slots.into_iter().all(zeros::all) || slots.iter().all(|it| Cursor::decode(it).is_some())
+        })
     }
 
     /// Encodes the next write of the cursor at `place`. `rest` follows the offset.

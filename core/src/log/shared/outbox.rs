@@ -9,7 +9,7 @@ pub use self::source::{Receipt, SourceId};
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 pub(crate) use self::state::OUTBOX_BYTES;
 pub(super) use self::state::OutboxState;
-pub(crate) use self::state::{FILE_BYTES, is_intact, unshipped_from};
+pub(crate) use self::state::{FILE_BYTES, has_spares, is_intact, unshipped_from};
 use super::{cursor::Cursor, directory::Directory, segments::Segments, subscribers::Postponed};
 use crate::{
     Error, Offset, Result,
@@ -104,6 +104,10 @@ impl<B: Backend> Outbox<B> {
         }
         let _wakes = Postponed::begin();
         let mut outbox = self.lock_if_open()?;
+        if outbox.is_some() || self.was_damaged.load(Relaxed) {
+            // A manifest would report the file as lost.
+            self.directory.end_snapshot()?;
+        }
         let was_shipped = outbox.take().is_some() | self.was_damaged.swap(false, Relaxed);
         let remove = |it: &B| remove_file(it, OUTBOX_FILE).and_then(|()| sync_directory(it));
         self.directory.write(remove).map(|()| was_shipped)

@@ -21,13 +21,9 @@ use super::system::{exists, is_dir};
 #[cfg(not(target_os = "wasi"))]
 use crate::{Error, error::BoxedError};
 
-/// Names that a copy of a log or server directory can contain besides segment files, each with an optional `.suffix`.
+/// Names that a copy of a server's directory can contain besides a log's files, each with an optional `.suffix`.
 #[cfg(not(target_os = "wasi"))]
-pub(crate) const COPIED: [&str; 12] = [
-    ".in-snapshot",
-    "proglog.format",
-    "proglog.lock",
-    "proglog.unfinished",
+pub(crate) const COPIED: [&str; 8] = [
     "streams",
     "stream.json",
     "state.json",

@@ -28,13 +28,15 @@ use crate::{
     metadata::config::Config,
     storage::{
         directory::Entry,
-        files, foreign,
+        foreign,
         home::{
             RemovedName,
             disk::{Disk, failed},
         },
     },
 };
+
+pub(crate) use crate::storage::files::is_copied;
 
 const ADVICE: &str = "run `proglog restore --stream` with a backup, or `proglog repair`";
 pub(crate) const STORE: &str = STORE_SUFFIX;
@@ -115,11 +117,6 @@ pub(crate) fn is_of_segment(name: &str) -> bool {
     base_in_name(name, STORE)
         .or(base_in_name(name, INDEX))
         .is_some()
-}
-
-/// Returns whether a copy of a log has the file with this name.
-pub(crate) fn is_copied(name: &str) -> bool {
-    files::is_segment_or(files::COPIED, name)
 }
 
 pub(crate) fn has_no_store(disk: &dyn Disk, path: &Path) -> bool {

@@ -1,8 +1,9 @@
 //! `streams.manifest`: what a snapshot holds, so that a copy which was cut off is not taken for whole.
 //!
 //! The directory and each stream have the empty file [`SIGN`] too, because the manifest itself may be missing. Without
-//! either, the snapshot is from an earlier release or from the library. A copy that a server has used is no snapshot any
-//! more. The core removes both files from the snapshot of a single log before an append or a truncation.
+//! either, the snapshot is from an earlier release. A copy that a server has used is no snapshot any
+//! more. The core removes both files from the snapshot of a single log before an append or a truncation. It
+//! writes and reads the entry of such a log itself, so keep the order of the fields: see `FORMAT.md`, "Snapshots".
 
 mod relisting;
 mod snapshot;
@@ -10,18 +11,18 @@ mod snapshot;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use percent_encoding::percent_decode_str;
-use proglog::Offset;
+pub(crate) use proglog::embed::{MANIFEST_FILE as FILE, MANIFEST_SIGN as SIGN};
+use proglog::{
+    Offset,
+    embed::{STATE_FILES, StateFile},
+};
 use proglog_engine::home::STREAMS;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::relisting::{Relisting, add_stream, amend};
 use self::snapshot::Snapshot;
-use super::{lost, summary};
+use super::{checkpoint, lost, summary};
 use crate::{Error, ErrorKind, Home, Result, hash, metrics::METRICS, storage::home::CONFIG_FILE};
-
-pub(crate) const FILE: &str = "streams.manifest";
-/// Sorts first, so that most transfers send it before the stream's records.
-pub(crate) const SIGN: &str = ".in-snapshot";
 
 /// A sentence for each incomplete log, by its name in `streams/`. The empty name stands for the top directory.
 pub(crate) type Lacks = BTreeMap<String, String>;
@@ -49,6 +50,9 @@ pub(crate) struct Manifest {
 struct ListedLog {
     /// Each file's size.
     files: BTreeMap<String, u64>,
+    /// The [`StateFile::digest`] of each state file.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    digests: BTreeMap<String, u64>,
     /// `None` if the log could not be opened.
     end: Option<Offset>,
     /// The hash of `state.json`, which a redaction changes before it withdraws the summary.
@@ -66,20 +70,24 @@ impl Manifest {
         }))
     }
 
-    /// Lists files of the log with this name, by their sizes. `state` returns the content of its `state.json`.
+    /// Lists files of the log with this name, by their sizes. `read` returns the content of a file that is no segment's.
     pub(crate) fn add(
         &mut self,
         name: &str,
         mut sizes: BTreeMap<String, u64>,
         end: Option<Offset>,
-        state: impl FnOnce() -> Option<Vec<u8>>,
+        read: impl Fn(&str) -> Option<Vec<u8>>,
     ) {
         let is_current = |file: &str| !self.outdated.contains(&path_in(name, file));
         if is_current("") {
             sizes.retain(|it, _| lost::is_copied(it) && is_current(it));
             let log = self.logs.entry(name.to_owned()).or_default();
             if sizes.contains_key(summary::FILE) {
-                log.state = state().map(|it| hash(&it));
+                log.state = read(checkpoint::FILE).map(|it| hash(&it));
+            }
+            for file in STATE_FILES.iter().filter(|it| sizes.contains_key(it.name)) {
+                let digest = StateFile::digest(&read(file.name).unwrap_or_default());
+                log.digests.insert(file.name.to_owned(), digest);
             }
             log.end = log.end.or(end);
             log.files.append(&mut sizes);

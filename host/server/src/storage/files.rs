@@ -1,15 +1,12 @@
 //! The table of the files that proglog keeps beside a log's segments. Code that copies, checks, replaces or erases such
-//! files selects them from here.
+//! files selects them from here. The files of the log itself are in the core's table, [`FileKind`].
 //!
 //! It omits `forks.json` and `removed.json`, which only joined servers use. The first to start on a copy rebuilds them,
 //! from the forks' configurations and the server's clock.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use proglog::{
-    embed::CopyOwner,
-    format::{FORMAT_FILE, base_in_name},
-};
+use proglog::embed::{FileKind, STATE_FILES};
 use proglog_engine::home::STREAMS;
 use serde::de::DeserializeOwned;
 
@@ -90,13 +87,6 @@ pub(crate) static FILES: &[KnownFile] = &[
     file(JOURNAL_SIGN, OF_SERVER | LOCAL),
     file(manifest::FILE, OF_SERVER | LOCAL),
     file(manifest::SIGN, LOCAL),
-    // The core copies these together with the segments.
-    file(FORMAT_FILE, LOCAL),
-    file("proglog.format.cut", LOCAL),
-    file("proglog.consumers", LOCAL),
-    file("proglog.consumers.cut", LOCAL),
-    file("proglog.outbox", LOCAL),
-    file("proglog.outbox.cut", LOCAL),
 ];
 
 const fn file(name: &'static str, flags: u8) -> KnownFile {
@@ -136,18 +126,30 @@ pub(crate) fn is_segment_or(flag: u8, name: &str) -> bool {
     is_of_segment(name) || with(flag).any(|it| it.name == name)
 }
 
-/// Returns whether `name` is that of a server's metadata file, possibly with the suffix `.new` or `.damaged-N`.
+/// Returns whether a copy of a log has the file with this name.
+pub(crate) fn is_copied(name: &str) -> bool {
+    FileKind::of(name).is_some_and(FileKind::is_copied) || with(COPIED).any(|it| it.name == name)
+}
+
+/// Returns whether `name` is that of a server's metadata file or a log's state file, possibly with the suffix of a
+/// temporary or damaged copy.
 pub fn is_metadata_name(name: &str) -> bool {
-    let mut ends = FILES.iter().filter_map(|it| name.strip_prefix(it.name));
-    ends.any(|it| matches!(it, "" | ".new") || it.starts_with(".damaged-"))
+    let is_end = |it: &str| matches!(it, "" | ".new") || it.starts_with(".damaged-");
+    let state_ends = || {
+        STATE_FILES
+            .iter()
+            .filter_map(|it| name.strip_prefix(it.name))
+    };
+    let ends = FILES.iter().filter_map(|it| name.strip_prefix(it.name));
+    ends.chain(state_ends()).any(is_end) || state_ends().any(|_| FileKind::of(name).is_some())
 }
 
 /// Returns whether a restore removes this file from a server's directory. Other programs' files and the copies that a
 /// repair has kept stay.
 pub(crate) fn is_replaced(name: &str) -> bool {
-    let temporary = [".new", ".cut", ".next", ".rewritten"];
-    let original = temporary.iter().find_map(|it| name.strip_suffix(it));
-    is_of_segment(original.unwrap_or(name)) || is_metadata_name(name) && !name.contains(".damaged-")
+    matches!(FileKind::of(name), Some(FileKind::Temporary))
+        || is_of_segment(name.strip_suffix(".new").unwrap_or(name))
+        || is_metadata_name(name) && !name.contains(".damaged-")
 }
 
 /// Returns whether proglog may have written a file with this name to a stream's directory.
@@ -155,20 +157,12 @@ pub(crate) fn is_of_log(name: &str) -> bool {
     let kept_copy = name.trim_end_matches(".new").rsplit_once(".damaged-");
     let kept_copy = kept_copy.filter(|(_, end)| *end == "journal" || end.parse::<u64>().is_ok());
     let original = kept_copy.map_or(name, |it| it.0);
-    let others = [
-        TAIL_FILE,
-        WITHDRAWN_CONFIG_FILE,
-        CopyOwner::MARK,
-        "proglog.lock",
-        "proglog.probe",
-    ];
-    let is_named = |other| matches!(original.strip_prefix(other), Some("" | ".new"));
-    let is_garbage = |suffix| base_in_name(name, suffix).is_some();
+    let lasting = original.strip_suffix(".new").unwrap_or(original);
     is_replaced(original)
-        || others.into_iter().any(is_named)
-        || [".prepared", ".proglog.deleted"]
-            .into_iter()
-            .any(is_garbage)
+        || FileKind::of(lasting).is_some()
+        || [original, lasting]
+            .iter()
+            .any(|it| [TAIL_FILE, WITHDRAWN_CONFIG_FILE].contains(it))
 }
 
 /// Removes the hidden [`manifest::SIGN`] if it is all that is left of a snapshot, as after `rm -rf DIR/*`. Call this before writing to
@@ -176,7 +170,7 @@ pub(crate) fn is_of_log(name: &str) -> bool {
 pub(crate) fn remove_lone_marker(directory: &Path) {
     let is_of_snapshot = |entry: fs::DirEntry| {
         let name = entry.file_name().to_string_lossy().into_owned();
-        is_segment_or(COPIED, &name) || [STREAMS, manifest::FILE, FORMAT_FILE].contains(&&*name)
+        is_copied(&name) || [STREAMS, manifest::FILE].contains(&&*name)
     };
     let is_emptied = || fs::read_dir(directory).is_ok_and(|it| !it.flatten().any(is_of_snapshot));
     if directory.join(manifest::SIGN).exists() && is_emptied() {
@@ -191,7 +185,7 @@ fn parses<T: DeserializeOwned>(home: &Home, file: &str) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use proglog::embed::Unfinished;
+    use proglog::embed::{CopyOwner, Unfinished};
 
     use super::*;
 
@@ -219,7 +213,7 @@ mod tests {
         }
     }
 
-    /// The core has its own list of the files in a copy. Checks that this list includes every metadata file.
+    /// The core has its own list of a server's files in a copy. Checks that this list includes every metadata file.
     #[test]
     fn an_interrupted_copy_with_every_file_is_replaced() {
         let [from, to] = [(); 2].map(|()| tempfile::tempdir().unwrap());

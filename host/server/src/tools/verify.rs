@@ -7,7 +7,11 @@ use std::{
 };
 
 use percent_encoding::percent_decode_str;
-use proglog::{Offset, Options, storage::FsBackend};
+use proglog::{
+    Offset, Options,
+    embed::{STATE_FILES, StateFile},
+    storage::FsBackend,
+};
 use proglog_engine::home::STREAMS;
 use serde::{
     Serialize,
@@ -55,6 +59,19 @@ const END: &str = "end";
 pub(crate) const DISK: FileSystem = FileSystem(EngineKind::Native);
 
 impl DamagedFile {
+    /// Describes the state files among the `names` that the core has found damaged in a log's directory.
+    #[must_use]
+    pub fn of_state(directory: &Path, names: &[String]) -> Vec<Self> {
+        let files = STATE_FILES
+            .iter()
+            .filter(|it| names.iter().any(|name| name == it.name));
+        let describe = |file: &StateFile| {
+            let error = home_at(directory).damaged(file.name, &"it is damaged or missing");
+            Self::new(file.name, &error, file.loses)
+        };
+        files.map(describe).collect()
+    }
+
     fn new(file: &'static str, error: &Error, loses: &'static str) -> Self {
         let reason = error.to_string();
         Self {

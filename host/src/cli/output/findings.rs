@@ -7,7 +7,10 @@ use std::{
 
 use proglog::report::{Damage, IndexState, Report, TornTail};
 
-use crate::cli::{text::count, url::url_in};
+use crate::cli::{
+    text::{count, visible},
+    url::url_in,
+};
 
 /// Prints everything in a report that is unusual: bad indexes, torn tails, damage and gaps.
 pub(crate) fn print_findings(out: &mut impl Write, report: &Report) -> io::Result<()> {
@@ -53,6 +56,12 @@ fn index_note(state: IndexState) -> Option<&'static str> {
         ),
         _ => Some("is in a state unknown to this version"),
     }
+}
+
+/// Describes one of the [`Report::damaged_files`] that opening a log finds.
+pub(crate) fn lost_file_note(name: &str) -> String {
+    let name = visible(name.as_bytes());
+    format!("this snapshot is incomplete, as its file {name} shows; run `proglog verify` on it")
 }
 
 pub(crate) fn tail_note(tail: &TornTail) -> String {

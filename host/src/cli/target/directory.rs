@@ -17,7 +17,11 @@ use proglog_server::{CopiedStreams, DirectoryCopy, metadata};
 
 use crate::cli::{
     failure::Failure,
-    output::{findings::verify_advice, note, progress::Progress},
+    output::{
+        findings::{lost_file_note, verify_advice},
+        note,
+        progress::Progress,
+    },
     text::count,
 };
 
@@ -164,6 +168,7 @@ pub(super) fn note_recovery(directory: &Path, report: &Report) {
             tail.segment
         ));
     }
+    (report.damaged_files.iter()).for_each(|it| note(&lost_file_note(it)));
     if report.damage().next().is_some() {
         note(&format!(
             "part of the log is damaged; {}",

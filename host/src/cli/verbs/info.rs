@@ -10,7 +10,7 @@ use std::{
 use clap::Args;
 use proglog::{
     Offset, Options,
-    embed::{CURSOR_FILES, Compressed},
+    embed::{Compressed, STATE_FILES},
     report::{ConsumerSummary, Report, SegmentSummary},
     storage::FsBackend,
 };
@@ -20,7 +20,10 @@ use serde::Serialize;
 use crate::cli::{
     failure::Done,
     offsets::Stretch,
-    output::{findings::print_findings, note, write_json},
+    output::{
+        findings::{lost_file_note, print_findings},
+        note, write_json,
+    },
     target::{EngineArgs, Target},
     text::{bytes, count, offsets, visible, without_secrets},
 };
@@ -156,7 +159,10 @@ fn index_bytes(directory: &Path, segment: &SegmentSummary) -> u64 {
 
 /// Prints an error instead of failing, because the rest of the summary does not depend on the consumers' files.
 fn consumers(directory: &Path) -> Vec<ConsumerSummary> {
-    if !CURSOR_FILES.iter().any(|it| directory.join(it).exists()) {
+    if !STATE_FILES
+        .iter()
+        .any(|it| directory.join(it.name).exists())
+    {
         return Vec::new();
     }
     let listed = open_to_read(directory, Options::new()).and_then(|log| Ok(log.consumers()?));
@@ -217,6 +223,9 @@ fn print(out: &mut impl Write, summary: &Summary<'_>) -> io::Result<()> {
     for stretch in &summary.missing {
         let offsets = offsets(stretch.first, stretch.last.next());
         writeln!(out, "DAMAGED    offsets {offsets} are in no segment")?;
+    }
+    for name in &summary.scanned.damaged_files {
+        writeln!(out, "DAMAGED    {}", lost_file_note(name))?;
     }
     if !summary.needs_recovery {
         return writeln!(out, "recovery   not needed");

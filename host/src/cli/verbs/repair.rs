@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use proglog::{
     Log, Options,
+    embed::FileKind,
     maintain::{Kept, Lost, Repair as Repaired, SetAside, SetAsideReason},
 };
 use proglog_engine::native::files_to_write;
@@ -63,7 +64,8 @@ pub(crate) struct Repair {
     ///
     /// The format is {"offsets_lost":1,"lost":[{"segment":0,"first":3,"last":3,"reason":"checksum","bytes":
     /// {"file":"0.store.damaged-1","position":96,"bytes":32}}],"set_aside":[],"rewritten":[0],"made":[]}. `metadata`
-    /// lists damaged metadata files, and `streams` has a report in the same format for each damaged stream.
+    /// lists the other damaged files with what each `loses`, and `rebuilt` those that lose nothing. `streams` has a
+    /// report in the same format for each damaged stream.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -84,6 +86,9 @@ struct Outcome {
     /// Whether files that could not be opened are usable again, without a loss.
     #[serde(skip)]
     is_reopened: bool,
+    /// The files that were written again, without a loss.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    rebuilt: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     metadata: Vec<DamagedFile>,
     /// The streams that needed a repair.
@@ -190,6 +195,10 @@ impl Repair {
         };
         let is_reopened = lost.is_some() && is_whole;
         let mut metadata = Vec::from_iter(lost.filter(|_| !is_whole && !self.dry_run));
+        let (rebuilt, replaced) = (repair.files.iter().cloned()).partition::<Vec<_>, _>(
+            |name| matches!(FileKind::of(name), Some(FileKind::State(it)) if it.is_derived()),
+        );
+        metadata.extend(DamagedFile::of_state(dir, &replaced));
         // Check twice: only with a sound configuration does the log's end count.
         for _ in 0..if self.dry_run { 1 } else { 2 } {
             let found = metadata::verify(dir, is_stream)?;
@@ -210,6 +219,7 @@ impl Repair {
             offsets_lost: repair.offsets_lost(),
             repair,
             is_reopened,
+            rebuilt,
             metadata,
             streams: Vec::new(),
             missing: Vec::new(),
@@ -245,6 +255,10 @@ fn report(outcome: &Outcome, dry: bool) -> String {
     }
     if outcome.is_reopened {
         report += "note       the stream's files can be read again\n";
+    }
+    for file in &outcome.rebuilt {
+        let done = if dry { "to rebuild" } else { "rebuilt   " };
+        report += &format!("{done} {file}, without a loss\n");
     }
     for damaged in &outcome.metadata {
         report += &format!("LOST       {}: {}\n", damaged.file, damaged.loses);

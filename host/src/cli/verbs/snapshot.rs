@@ -33,7 +33,8 @@ use crate::cli::{
 ///
 /// In a server's directory, the streams are copied too, each at its own point in time. They have all records that were
 /// acknowledged before the command began; beside a busy server, the command waits for its next checkpoint. A stream with
-/// a damaged, missing or unreadable file is copied as far as it can be read, and the exit code is then 1. On the server's
+/// a damaged, missing or unreadable file is copied as far as it can be read, and the exit code is then 1, as it is for a
+/// log with damaged consumers. On the server's
 /// own disk, the command fails rather than use its --disk-reserve. `proglog restore` puts the copy back.
 ///
 /// With - as DEST, the copy is a tar archive on standard output, and needs no disk space. The summary then goes to
@@ -100,7 +101,7 @@ impl Snapshot {
         damaged.iter().skip(1).for_each(|it| note(&it.to_string()));
         damaged.first().map_or(Ok(ExitCode::SUCCESS), |first| {
             Err(Failure::damaged(format!(
-                "{first}; the copy lacks all or part of each stream named here, and has everything else"
+                "{first}; the copy lacks all or part of each log named here, and has everything else"
             )))
         })
     }

@@ -33,8 +33,8 @@ const BYTES_MAX: u64 = 1 << 30;
 /// Copy a log written by the book's Go program, adding a checksum to each record
 ///
 /// The book is "Distributed Services with Go". Records keep their offsets and values. Records that already have a
-/// checksum also keep their timestamps, keys, headers, producers and batches. A server's streams and metadata files are
-/// copied as by `proglog snapshot`.
+/// checksum also keep their timestamps, keys, headers, producers and batches. Consumers, and a server's streams and
+/// metadata files, are copied as by `proglog snapshot`.
 ///
 /// Bugs and crashes of the Go program can leave defects: incomplete records, records whose offsets were already in use,
 /// empty segments and stray files. The command reports them and leaves them out, and it builds new indexes. Lost

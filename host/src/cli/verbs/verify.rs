@@ -53,7 +53,7 @@ pub(crate) struct Verify {
     /// Print the report as JSON
     ///
     /// The report says whether the log is sound. For each segment, it has the number of records, the state of the index
-    /// and the damage. `metadata` lists damaged metadata files, and `streams` has a report for each stream. A
+    /// and the damage. `metadata` lists the other damaged files, such as that of the consumers, and `streams` has a report for each stream. A
     /// stream that could not be checked has an `error`. `missing` names the streams and files that should be there, and
     /// `unlisted` those in a snapshot that do not belong to it.
     #[arg(long)]
@@ -177,7 +177,8 @@ impl Verify {
         let left_out = opened
             .torn_tails()
             .filter(|tail| !is_verified(tail.segment) && tail.bytes > 0);
-        let metadata = metadata::verify(dir, is_stream)?;
+        let mut metadata = DamagedFile::of_state(dir, &report.damaged_files);
+        metadata.extend(metadata::verify(dir, is_stream)?);
         Ok(Verdict {
             directory: is_stream.then(|| dir.display().to_string()),
             sound: report.is_sound() && metadata.is_empty(),

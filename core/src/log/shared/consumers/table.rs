@@ -202,6 +202,10 @@ pub(crate) fn is_intact(contents: &[u8]) -> bool {
     Table::decode(contents).is_some()
 }
 
+pub(crate) fn has_spares(contents: &[u8]) -> bool {
+    Table::file().has_spares(contents)
+}
+
 /// Returns a file with the consumers that are intact in `contents`.
 pub(crate) fn repaired(contents: &[u8]) -> Vec<u8> {
     let places = Table::decode_places(contents).unwrap_or_default();

@@ -229,9 +229,14 @@ pub(crate) fn is_intact(contents: &[u8]) -> bool {
     OutboxState::newest_in(contents).is_some()
 }
 
+pub(crate) fn has_spares(contents: &[u8]) -> bool {
+    OutboxState::file().has_spares(contents)
+}
+
 /// Returns the contents of the file of an outbox that has shipped none of the records from `lowest` on.
 pub(crate) fn unshipped_from(lowest: Offset) -> Vec<u8> {
-    let state = OutboxState::create(lowest, Clock::default());
+    // The module traps if it asks for the time.
+    let state = OutboxState::create(lowest, Clock::NONE);
     state.file.slot(0, state.cursor, &state.encode()).bytes
 }
 

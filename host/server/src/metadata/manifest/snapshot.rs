@@ -1,6 +1,7 @@
 //! Compares the files in a snapshot's directory with its manifest.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     sync::Arc,
@@ -9,8 +10,9 @@ use std::{
 use percent_encoding::percent_decode_str;
 use proglog::{
     Offset,
-    embed::system::entry_path,
+    embed::{FileKind, has_manifest_checksum, system::entry_path},
     format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name},
+    report::Report,
 };
 use proglog_engine::home::STREAMS;
 
@@ -25,6 +27,7 @@ use crate::{
         home::{
             CONFIG_FILE,
             disk::{Disk, failed},
+            has_checksum,
         },
     },
 };
@@ -71,8 +74,12 @@ impl Snapshot {
     /// Returns `None` if the directory never had a manifest. A lost manifest is returned as one without logs.
     pub(super) fn read(&self) -> Result<Option<Manifest>> {
         let (content, is_marked) = (self.home.backend.read(FILE)?, |it: &str| self.has(it, SIGN));
-        match content.map(|it| self.home.parse_json::<Manifest>(FILE, &it)) {
-            Some(Ok(manifest)) => return Ok(Some(manifest).filter(|it| !it.is_served)),
+        let parse = |it: Vec<u8>| {
+            let is_sealed = has_checksum(&it) || has_manifest_checksum(&it);
+            (self.home.parse_json::<Manifest>(FILE, &it).ok()).filter(|_| is_sealed)
+        };
+        match content.map(parse) {
+            Some(Some(manifest)) => return Ok(Some(manifest).filter(|it| !it.is_served)),
             None if !self.logs()?.iter().any(|it| is_marked(it)) => return Ok(None),
             _ => {}
         }
@@ -96,7 +103,7 @@ impl Snapshot {
         });
         for (sizes, end, name) in found {
             manifest.logs.remove(&name);
-            manifest.add(&name, sizes?, end, || self.state(&name));
+            manifest.add(&name, sizes?, end, |it| self.content(&name, it));
         }
         self.store(manifest)
     }
@@ -121,21 +128,49 @@ impl Snapshot {
             return Some("is missing".to_owned());
         }
         let path = self.path_of(log);
-        // A file also shrinks if the library or an earlier release redacts in it.
+        // A segment also shrinks if the library or an earlier release redacts in it, and a compaction merges segments.
+        let has_records = LazyCell::new(|| {
+            self.disk.inspect_log(&path).is_ok_and(|it| {
+                let is_sound = |it: Report| it.damage().next().is_none();
+                it.next_offset().ok() >= listed.end && it.verify().is_ok_and(is_sound)
+            })
+        });
+        let stores = LazyCell::new(|| {
+            let base_of = |name: &String| base_in_name(name, STORE_SUFFIX);
+            let names = self.disk.names(&path).unwrap_or_default();
+            let present = BTreeSet::from_iter(names.iter().filter_map(base_of));
+            (present, listed.files.keys().filter_map(base_of).min())
+        });
+        let was_merged = |base| {
+            let (present, first) = &*stores;
+            !present.contains(&base)
+                && *first < Some(base)
+                && Some(&base) < present.last()
+                && *has_records
+        };
         let is_intact = |name: &str| match files::with(files::COPIED).find(|it| it.name == name) {
             Some(file) => {
                 (file.check)(&Home::on_disk(self.disk.clone(), path.clone()), name).is_ok()
                     && !self.disk.foreign_files(&path).contains(&name)
             }
-            None => self.disk.inspect_log(&path).is_ok_and(|it| {
-                it.next_offset().ok() >= listed.end && it.verify().is_ok_and(|it| it.is_sound())
-            }),
+            None => *has_records,
         };
-        let was_redacted = || (self.state(log)).is_some_and(|it| Some(hash(&it)) != listed.state);
-        let lack = |(name, &bytes): (&String, &u64)| match self.size(&path.join(name)) {
-            None if name == summary::FILE && was_redacted() => None,
-            None => Some(name.clone()),
-            Some(it) => (it < bytes && !is_intact(name)).then(|| format!("the end of {name}")),
+        let was_redacted = || {
+            (self.content(log, checkpoint::FILE)).is_some_and(|it| Some(hash(&it)) != listed.state)
+        };
+        let lack = |(name, &bytes): (&String, &u64)| match (
+            FileKind::of(name),
+            self.size(&path.join(name)),
+        ) {
+            (Some(FileKind::Store(base) | FileKind::Index(base)), None) if was_merged(base) => None,
+            (_, None) if name == summary::FILE && was_redacted() => None,
+            (_, None) => Some(name.clone()),
+            (Some(FileKind::State(file)), Some(_)) => {
+                let found = self.content(log, name).zip(listed.digests.get(name));
+                let is_listed = found.is_some_and(|(it, &digest)| file.is_as_listed(&it, digest));
+                (!is_listed).then(|| format!("an intact {name}"))
+            }
+            (_, Some(it)) => (it < bytes && !is_intact(name)).then(|| format!("the end of {name}")),
         };
         let lacking = Vec::from_iter(listed.files.iter().filter_map(lack));
         (!lacking.is_empty()).then(|| format!("lacks {}", lacking.join(", ")))
@@ -210,8 +245,8 @@ impl Snapshot {
         self.disk.identity(&self.path_of(log).join(file)).is_some()
     }
 
-    fn state(&self, log: &str) -> Option<Vec<u8>> {
-        (self.disk.read(&self.path_of(log).join(checkpoint::FILE))).ok()
+    fn content(&self, log: &str, file: &str) -> Option<Vec<u8>> {
+        self.disk.read(&self.path_of(log).join(file)).ok()
     }
 
     fn sizes(&self, log: &str) -> Result<BTreeMap<String, u64>> {
@@ -250,7 +285,8 @@ impl ListedLog {
     /// Returns the outdated files among those `found` in the log's directory, which come with their sizes.
     ///
     /// An append to a snapshot also adds files that are not listed. It either changes a listed store (the last, unless the
-    /// log was truncated), or begins a segment at the listed end. It never adds a summary.
+    /// log was truncated), or begins a segment at the listed end. It never adds a summary. Any writer may add a state file,
+    /// and the manifests of earlier releases list none.
     ///
     /// A segment of an earlier stream with this name may begin at the listed end too. It is outdated if one of its
     /// predecessors overlaps the listed records.
@@ -271,6 +307,7 @@ impl ListedLog {
             changed.or_else(|| bases.last().filter(|_| self.end.is_none_or(continues_at)));
         let is_kept = |name: &str| match base_of(name) {
             Some(base) => bases.contains(&base) || continued.is_some_and(|&it| base > it),
+            None if matches!(FileKind::of(name), Some(FileKind::State(_))) => true,
             None => name == CONFIG_FILE || continued.is_some() && name != summary::FILE,
         };
         let unlisted = found.keys().filter(|it| !self.files.contains_key(*it));
@@ -299,7 +336,7 @@ mod tests {
         let listed = ListedLog {
             files: sized("2.store 4.store", 100).collect(),
             end: Some(Offset(6)),
-            state: None,
+            ..ListedLog::default()
         };
         for (added, outdated) in [
             ("0.index 0.store 2.index", "0.index 0.store"),

@@ -48,7 +48,7 @@ pub(crate) trait Disk: Send + Sync {
         options: Options,
         report: OutageReporter,
     ) -> Result<Box<dyn Engine>>;
-    /// Copies a log, which may be in use, durably to a new directory.
+    /// Copies a log, which may be in use, durably to a new directory. The copy has no manifest.
     fn snapshot_log(&self, from: &Path, to: &Path) -> Result<()>;
     /// Copies a log to a directory within an unfinished copy, and returns its next offset. Syncs nothing.
     fn copy_log(&self, from: &Path, to: &Path, shared: &SharedStores) -> proglog::Result<Offset>;
@@ -148,8 +148,10 @@ impl Disk for FileSystem {
     }
 
     fn snapshot_log(&self, from: &Path, to: &Path) -> Result<()> {
-        open_to_read(from, Options::new())?.snapshot(to)?;
-        Ok(())
+        let copy = Unfinished::begin(from, to)?;
+        Unfinished::copy_log(from, copy.path())?;
+        Unfinished::complete_log(from, copy.path(), true)?;
+        Ok(copy.finish()?)
     }
 
     fn copy_log(&self, from: &Path, to: &Path, shared: &SharedStores) -> proglog::Result<Offset> {

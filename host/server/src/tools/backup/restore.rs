@@ -542,26 +542,31 @@ fn find_stream(
 /// Fails if any of these logs is damaged. Calls `progress` with the number of verified logs.
 fn verify(snapshot: &Path, logs: &[PathBuf], progress: &(dyn Fn(u64) + Sync)) -> Result<()> {
     let done = AtomicU64::new(0);
-    let is_sound = |log: &Path| {
+    // Returns the path of a damaged log, or of its state file if only that is damaged.
+    let damage_of = |log: &Path| {
         let is_stream = log != snapshot || verify::has_file(log, CONFIG_FILE);
-        let is_sound = verify::verify(log, is_stream)?.is_empty()
-            && DISK.inspect_log(log)?.verify()?.is_sound();
+        let mut damage = (!verify::verify(log, is_stream)?.is_empty()).then(|| log.to_owned());
+        if damage.is_none() {
+            let report = DISK.inspect_log(log)?.verify()?;
+            let file = report.damaged_files.first().map(|it| log.join(it));
+            damage = report.damage().next().map(|_| log.to_owned()).or(file);
+        }
         progress(done.fetch_add(1, SeqCst) + 1);
-        Ok::<_, Error>(is_sound)
+        Ok::<_, Error>(damage)
     };
     let found = blocking::map(logs.iter().collect(), VERIFIED_AT_ONCE, |log| {
-        (log, is_sound(log))
+        (log, damage_of(log))
     });
     let mut damaged = Vec::new();
-    for (log, is_sound) in found {
-        match is_sound {
+    for (log, damage) in found {
+        match damage {
             Err(error) if error.kind() == ErrorKind::InvalidArgument => {
                 return Err(refuse(format!(
                     "{} has no log; give a directory that `proglog snapshot` wrote",
                     log.display()
                 )));
             }
-            is_sound => damaged.extend((!is_sound?).then_some(log)),
+            damage => damaged.extend(damage?),
         }
     }
     let Some(first) = damaged.first() else {

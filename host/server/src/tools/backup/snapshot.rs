@@ -5,7 +5,6 @@
 pub(crate) mod archive;
 mod capture;
 mod directory;
-mod held;
 mod log;
 mod room;
 mod times;
@@ -103,10 +102,11 @@ impl DirectoryCopy {
     /// [`ErrorKind::Io`], also if the copy would use the disk reserve of the source's server; [`ErrorKind::Conflict`] if
     /// a stream is truncated or summarized during every attempt.
     pub fn copy_log(&mut self) -> Result<()> {
-        self.writer.copy_log(&self.capture.source, &self.to)
+        self.capture.damage = self.writer.copy_log(&self.capture.source, &self.to)?;
+        Ok(())
     }
 
-    /// Copies only the metadata files, durably, for a log that the caller has written to [`DirectoryCopy::path`].
+    /// Copies only the state and metadata files, durably, for a log that the caller has written to [`DirectoryCopy::path`].
     ///
     /// # Errors
     ///
@@ -119,7 +119,10 @@ impl DirectoryCopy {
         let from = &self.capture.source;
         let metadata = from.metadata(Times::default())?;
         let mut out = self.writer.log(from, &self.to, true);
-        from.complete(&mut out, metadata, end).map(drop)
+        Unfinished::copy_state(&from.path, &self.to, end)?;
+        from.complete(&mut out, metadata, end)?;
+        self.capture.damage = from.damaged_state(&out);
+        Ok(())
     }
 
     /// Copies a server's streams durably. First waits until the records in its [journal](crate::journal) reach the

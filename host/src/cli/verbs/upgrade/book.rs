@@ -12,7 +12,8 @@ use std::{
 use bytes::Bytes;
 use proglog::{
     Log, Offset, Options, Record,
-    format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name},
+    embed::FileKind,
+    format::{STORE_SUFFIX, base_in_name},
     report::{IndexState, Report},
     storage::{Access, Backend, FsBackend, FsFile},
 };
@@ -150,11 +151,12 @@ impl BookLog {
     pub(crate) fn other_names(&self) -> Result<Vec<String>, Failure> {
         let bases: Vec<Offset> = self.log.segments().iter().map(|found| found.base).collect();
         let is_ours = |(name, bytes): &(String, Option<u64>)| {
-            let base =
-                base_in_name(name, STORE_SUFFIX).or_else(|| base_in_name(name, INDEX_SUFFIX));
             let is_segments = |base| bases.contains(&base) || self.empty.contains(&base);
             bytes.is_some()
-                && (base.is_some_and(is_segments) || name == proglog::format::FORMAT_FILE)
+                && match FileKind::of(name) {
+                    Some(FileKind::Store(base) | FileKind::Index(base)) => is_segments(base),
+                    kind => kind.is_some_and(FileKind::is_copied),
+                }
         };
         let mut names = names(&self.directory)?;
         names.retain(|found| !is_ours(found));

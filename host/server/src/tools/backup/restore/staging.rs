@@ -8,7 +8,7 @@ use std::{
 };
 
 use proglog::embed::{
-    CURSOR_FILES, CopyOwner,
+    CopyOwner,
     system::{MOVES_OPEN_FILES, current_path, entry_path, open_for_metadata, sync_data},
 };
 use proglog_engine::home::STREAMS;
@@ -98,11 +98,6 @@ pub(super) fn no_room(needed: Space, free: Space, is_one_stream: bool) -> Error 
     Error::new(ErrorKind::Io, message)
 }
 
-/// Returns whether a restored log has the file with this name.
-pub(super) fn is_restored(name: &str) -> bool {
-    lost::is_copied(name) || CURSOR_FILES.contains(&name) || name == proglog::format::FORMAT_FILE
-}
-
 /// The staging directory, which is removed when this value is dropped.
 pub(super) struct Staging {
     pub(super) path: PathBuf,
@@ -177,7 +172,7 @@ impl Staging {
         let copy_files = |log: &str, from: &Path, to: &Path| {
             proglog::storage::FsBackend::create_directories(to)?;
             let mut names = DISK.names(from)?;
-            names.retain(|it| is_restored(it) || it == manifest::FILE);
+            names.retain(|it| lost::is_copied(it) || it == manifest::FILE);
             names.retain(|it| !outdated.contains(&path_in(log, it)));
             let is_sealed = lost::is_sealed_store(&names);
             for name in names {
@@ -225,7 +220,7 @@ impl Staging {
         for (log, sync) in streams.chain([(&self.path, None)]) {
             let prepare = || {
                 for name in DISK.names(log)?.iter().filter(|it| *it != STREAMS) {
-                    if !is_restored(name) {
+                    if !lost::is_copied(name) {
                         DISK.remove(&log.join(name))?;
                     } else if sync.is_none() {
                         // A store that is linked from a snapshot may be read-only.

@@ -22,10 +22,7 @@ use std::{
 use proglog::{Options, embed::system::entry_path, format::STORE_SUFFIX};
 use proglog_engine::home::STREAMS;
 
-use super::{
-    path_of, place,
-    staging::{SINGLE_STREAM, is_restored},
-};
+use super::{path_of, place, staging::SINGLE_STREAM};
 use crate::{
     Error, Home, Result,
     log::{Lives, Unreadable},
@@ -35,7 +32,7 @@ use crate::{
     },
     storage::{
         directory::{Entry, ServerDirectory, is_own, vacate},
-        files::{is_of_log, is_replaced},
+        files::{is_copied, is_of_log, is_replaced},
         foreign,
         home::{
             CONFIG_FILE, RemovedName,
@@ -342,14 +339,14 @@ fn move_logs(
             // A running server may have removed the stream before it was copied. A directory stays if it has other files.
             match (disk.exists(&from)?, disk.exists(&to)?) {
                 (false, _) => {}
-                (true, true) => move_files(disk, &from, &to, is_restored)?,
+                (true, true) => move_files(disk, &from, &to, is_copied)?,
                 (true, false) => disk.rename(&from, &to)?,
             }
         }
         disk.sync_directory(&all)?;
         disk.sync_directory(&staged)?;
     }
-    move_files(disk, from, to, is_restored)
+    move_files(disk, from, to, is_copied)
 }
 
 fn move_files(

@@ -4,8 +4,8 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    fs,
-    io::{self, BufWriter, Read, Write},
+    fs::{self, File},
+    io::{self, BufWriter, Read, Seek, SeekFrom, Write},
     ops::Range,
     path::Path,
     time::UNIX_EPOCH,
@@ -13,15 +13,16 @@ use std::{
 
 use proglog::{
     Offset,
-    embed::COMPRESSED_FORMAT,
-    format::{FORMAT_FILE, STORE_SUFFIX, base_in_name},
+    embed::{FileKind, HeldFile, HeldLog},
+    format::{STORE_SUFFIX, base_in_name},
 };
 use proglog_engine::home::STREAMS;
 use tar::{Builder, EntryType, Header};
 
 use super::{
     Capture, CopiedStreams, Source,
-    held::{HeldFile, HeldLog},
+    log::{Files, Output},
+    times::Times,
 };
 use crate::{
     Error, ErrorKind, Result,
@@ -29,7 +30,7 @@ use crate::{
         checkpoint,
         manifest::{self, SIGN, path_in},
     },
-    storage::home::{Version, disk::failed},
+    storage::home::{Version, disk::failed, shared_version},
     streams::{clock, standalone::removal::files::completed_trace},
 };
 
@@ -67,10 +68,11 @@ pub fn write_archive(
         clock: None,
         damaged: Vec::new(),
     };
-    let mut root = HeldLog::default();
-    capture.source.capture_log(&mut root)?;
-    let offsets = root.lowest..root.end.unwrap_or_default();
-    let store_bytes = root.store_bytes.clone();
+    let mut root = ArchivedLog::default();
+    capture.damage = capture.source.capture_log(&mut root)?;
+    let held = root.held.as_ref();
+    let (offsets, store_bytes) =
+        (held.map(|it| (it.offsets.clone(), it.store_bytes.clone()))).unwrap_or_default();
     archive.add_log(&mut capture, "", root)?;
     let (mut copied, _) = capture.streams(|capture, streams| {
         if from.join(STREAMS).is_dir() {
@@ -78,7 +80,7 @@ pub fn write_archive(
         }
         let mut outcomes = Vec::new();
         for (path, done) in streams.iter().zip(1..) {
-            let mut log = HeldLog::default();
+            let mut log = ArchivedLog::default();
             if let Some(captured) =
                 Source::on(&capture.source.disk, path).capture_stream(&mut log)?
             {
@@ -106,6 +108,65 @@ fn unwritable(error: io::Error) -> Error {
     )
 }
 
+/// One log on its way into the archive.
+#[derive(Default)]
+struct ArchivedLog {
+    /// `None` if the log could not be opened.
+    held: Option<HeldLog>,
+    /// The remaining files.
+    files: Option<Files>,
+}
+
+impl Output for ArchivedLog {
+    fn add_segments(&mut self, log: &Source) -> Result<Offset> {
+        Ok(self.held.insert(HeldLog::capture(&log.path)?).offsets.end)
+    }
+
+    fn complete(&mut self, _: &Source, files: Files, _: Times) -> Result<()> {
+        self.files = Some(files);
+        Ok(())
+    }
+
+    fn clear(&mut self) -> Result<()> {
+        *self = Self::default();
+        Ok(())
+    }
+
+    fn state_file(&self, name: &str) -> Option<Vec<u8>> {
+        match self.held.as_ref()?.files.get(name)? {
+            HeldFile::Bytes(content) => Some(content.clone()),
+            HeldFile::Open { .. } => None,
+        }
+    }
+}
+
+/// A store or an index. It reads as zeros where the disk fails, because its size is already in the archive by then.
+struct SegmentReader {
+    file: File,
+    position: u64,
+    failure: Option<io::Error>,
+}
+
+impl Read for SegmentReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let block = buffer.len().min(4096);
+        let mut read = |part: &mut [u8]| {
+            (self.file.seek(SeekFrom::Start(self.position))).and_then(|_| self.file.read(part))
+        };
+        let bytes = match read(buffer).or_else(|_| read(&mut buffer[..block])) {
+            Ok(bytes) if bytes > 0 || block == 0 => bytes,
+            read => {
+                self.failure
+                    .get_or_insert(read.err().unwrap_or(io::ErrorKind::UnexpectedEof.into()));
+                buffer[..block].fill(0);
+                block
+            }
+        };
+        self.position += bytes as u64;
+        Ok(bytes)
+    }
+}
+
 struct Archive<'a> {
     tar: Builder<Pipe<'a>>,
     root: &'a Path,
@@ -118,39 +179,49 @@ struct Archive<'a> {
 
 impl Archive<'_> {
     /// `name` is that of a directory in `streams/`, or empty for the top directory.
-    fn add_log(&mut self, capture: &mut Capture, name: &str, log: HeldLog) -> Result<()> {
+    fn add_log(&mut self, capture: &mut Capture, name: &str, log: ArchivedLog) -> Result<()> {
         let path = |file: &str| path_in(name, file);
         let directory = if name.is_empty() { "./" } else { &path("") };
         self.add(directory, EntryType::Directory, &[])?;
         if capture.manifest.is_some() {
             self.add(&path(SIGN), EntryType::Regular, &[])?;
         }
-        let (mut sizes, mut state) = (BTreeMap::new(), None);
-        if log.has_compressed {
-            self.add(&path(FORMAT_FILE), EntryType::Regular, COMPRESSED_FORMAT)?;
-        }
-        for (file, mut held) in log.segments {
-            self.add_segment(&path(&file), &mut held)
-                .map_err(unwritable)?;
-            // An index is rebuilt from its store.
-            if let Some(error) = base_in_name(&file, STORE_SUFFIX).and(held.failure) {
-                let message = failed("read", &self.root.join(path(&file)), &error).to_string();
-                self.damaged.push(Error::new(ErrorKind::Corrupt, message));
-            }
-            sizes.insert(file, held.bytes);
-        }
-        let cursors = (log.cursors.into_iter()).map(|(file, content)| (file.to_owned(), content));
-        for (file, content) in log.files.into_iter().flatten().chain(cursors) {
+        let (mut sizes, mut listed) = (BTreeMap::new(), HashMap::new());
+        let end = log.held.as_ref().map(|it| it.offsets.end);
+        let held = log.held.into_iter().flat_map(|it| it.files);
+        let others = log.files.into_iter().flatten();
+        for (file, held) in held.chain(others.map(|it| (it.0, HeldFile::Bytes(it.1)))) {
+            let content = match held {
+                HeldFile::Bytes(content) => content,
+                HeldFile::Open {
+                    file: open,
+                    bytes,
+                    is_sealed,
+                } => {
+                    let failure = self.add_segment(&path(&file), open, bytes, is_sealed);
+                    // An index is rebuilt from its store.
+                    if let Some(error) =
+                        base_in_name(&file, STORE_SUFFIX).and(failure.map_err(unwritable)?)
+                    {
+                        let error = failed("read", &self.root.join(path(&file)), &error);
+                        (self.damaged).push(Error::new(ErrorKind::Corrupt, error.to_string()));
+                    }
+                    sizes.insert(file, bytes);
+                    continue;
+                }
+            };
             if path(&file) == clock::FILE {
                 self.clock = Some(content);
                 continue;
             }
             self.add(&path(&file), EntryType::Regular, &content)?;
             sizes.insert(file.clone(), content.len() as u64);
-            state = state.or((file == checkpoint::FILE).then_some(content));
+            if file == checkpoint::FILE || matches!(FileKind::of(&file), Some(FileKind::State(_))) {
+                listed.insert(file, content);
+            }
         }
         if let Some(manifest) = &mut capture.manifest {
-            manifest.add(name, sizes, log.end, || state);
+            manifest.add(name, sizes, end, |it| listed.get(it).cloned());
         }
         Ok(())
     }
@@ -162,7 +233,7 @@ impl Archive<'_> {
             sizes.insert(clock::FILE.to_owned(), clock.len() as u64);
         }
         if let Some(mut manifest) = capture.manifest {
-            manifest.add("", sizes, None, || None);
+            manifest.add("", sizes, None, |_| None);
             let content = server.seal(manifest::FILE, &manifest)?;
             self.add(manifest::FILE, EntryType::Regular, &content)?;
         }
@@ -175,11 +246,21 @@ impl Archive<'_> {
         (self.tar.append_data(&mut header, path, content)).map_err(unwritable)
     }
 
-    fn add_segment(&mut self, path: &str, file: &mut HeldFile) -> io::Result<()> {
-        if let Some(version) = file.shared {
+    /// Adds the first `bytes` bytes of a file. Returns the error if some of them could not be read.
+    fn add_segment(
+        &mut self,
+        path: &str,
+        file: File,
+        bytes: u64,
+        is_sealed: bool,
+    ) -> io::Result<Option<io::Error>> {
+        if is_sealed && let Some(version) = shared_version(&file.metadata()?) {
             if let Some(first) = self.first_names.get(&version) {
                 let mut header = self.header(path, EntryType::Link, 0);
-                return self.tar.append_link(&mut header, path, first);
+                return self
+                    .tar
+                    .append_link(&mut header, path, first)
+                    .map(|()| None);
             }
             self.first_names.insert(version, path.to_owned());
             // `append_pax_extensions` writes a header without a name, which BusyBox takes for the archive's end.
@@ -187,9 +268,15 @@ impl Archive<'_> {
             self.tar
                 .append_data(&mut header, "PaxHeader", SHARED_RECORD)?;
         }
-        let bytes = file.bytes;
+        let mut reader = SegmentReader {
+            file,
+            position: 0,
+            failure: None,
+        };
         let mut header = self.header(path, EntryType::Regular, bytes);
-        self.tar.append_data(&mut header, path, file.take(bytes))
+        self.tar
+            .append_data(&mut header, path, (&mut reader).take(bytes))?;
+        Ok(reader.failure)
     }
 
     /// Takes the owner, the mode and the time from the original. If that is missing, takes those of its directory.

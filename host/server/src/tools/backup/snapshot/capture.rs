@@ -30,6 +30,8 @@ pub(super) struct Capture {
     pub(super) manifest: Option<Manifest>,
     /// Whether a stream whose newest changes are only in the journal counts as damage, instead of as a failure.
     pub(super) skips_unwritten: bool,
+    /// The damage that the copy of the directory's own log has shown.
+    pub(super) damage: Option<Error>,
 }
 
 /// The result of [`DirectoryCopy::copy_streams`](super::DirectoryCopy::copy_streams).
@@ -38,7 +40,7 @@ pub(super) struct Capture {
 pub struct CopiedStreams {
     /// The number of streams in the copy.
     pub streams: u64,
-    /// An error for each stream that has a damaged, missing or unreadable file. These streams are copied as far as they can
+    /// An error for each log that has a damaged, missing or unreadable file. These logs are copied as far as they can
     /// be read, without repair.
     pub damaged: Vec<Error>,
     /// A warning for each log below `streams/` that is not a stream. Only those with a stream's name were copied.
@@ -54,6 +56,7 @@ impl Capture {
             source,
             manifest: None,
             skips_unwritten: false,
+            damage: None,
         }
     }
 
@@ -84,6 +87,7 @@ impl Capture {
         if let Some(Manifest { lacked, .. }) = &self.manifest {
             copied.damaged = Vec::from_iter(manifest::require_none(server, lacked).err());
         }
+        copied.damaged.extend(self.damage.take());
         for loss in find_losses(server)? {
             copied.damaged.push(lost::vanished(&loss.sentence));
             left_out.extend(loss.is_hidden.then_some(loss.name));

@@ -70,8 +70,8 @@ pub(super) struct LogWriter<'a> {
 }
 
 impl DirectoryWriter {
-    /// Durably copies a directory's own log to an existing directory.
-    pub(crate) fn copy_log(&self, from: &Source, to: &Path) -> Result<()> {
+    /// Durably copies a directory's own log to an existing directory. Returns the damage of its state files.
+    pub(crate) fn copy_log(&self, from: &Source, to: &Path) -> Result<Option<Error>> {
         self.check_room(&*from.disk, std::slice::from_ref(&from.path), to)?;
         let mut out = self.log(from, to, true);
         out.write_marker()?;
@@ -229,6 +229,10 @@ impl Output for LogWriter<'_> {
                 .map_err(|it| self.copy.io_error("remove", &file, &it))?;
         }
         Ok(())
+    }
+
+    fn state_file(&self, name: &str) -> Option<Vec<u8>> {
+        self.disk.read(&self.to.join(name)).ok()
     }
 
     fn path(&self) -> Option<&Path> {

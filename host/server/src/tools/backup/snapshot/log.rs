@@ -7,7 +7,11 @@ use std::{
     sync::Arc,
 };
 
-use proglog::{Offset, storage::FsBackend};
+use proglog::{
+    Offset,
+    embed::{STATE_FILES, StateFile},
+    storage::FsBackend,
+};
 use serde::de::IgnoredAny;
 
 use super::times::Times;
@@ -48,6 +52,8 @@ pub(super) trait Output {
     }
     /// Discards what an earlier attempt has added.
     fn clear(&mut self) -> Result<()>;
+    /// Returns the content of one of the [`STATE_FILES`] in the copy.
+    fn state_file(&self, name: &str) -> Option<Vec<u8>>;
     /// Returns the directory in which the copy can be opened, if there is one.
     fn path(&self) -> Option<&Path> {
         None
@@ -88,11 +94,11 @@ impl Source {
         Self::on(&disk, &FsBackend::anchored(path))
     }
 
-    /// Captures the log, which need not be a stream.
-    pub(super) fn capture_log(&self, out: &mut dyn Output) -> Result<()> {
+    /// Captures the log, which need not be a stream. Returns the damage of its state files.
+    pub(super) fn capture_log(&self, out: &mut dyn Output) -> Result<Option<Error>> {
         for _ in 0..ATTEMPTS {
             if self.attempt(out, self.metadata(self.times())?)?.is_some() {
-                return Ok(());
+                return Ok(self.damaged_state(out));
             }
         }
         Err(self.changed())
@@ -146,7 +152,8 @@ impl Source {
                 },
             };
             if let Some(found) = self.attempt(out, metadata)? {
-                let damage = damage.or(found.damage).or_else(|| self.lost_records(out));
+                let damage = damage.or(found.damage).or_else(|| self.damaged_state(out));
+                let damage = damage.or_else(|| self.lost_records(out));
                 return Ok(Some(self.captured(damage)));
             }
         }
@@ -224,6 +231,19 @@ impl Source {
                 Ok(content) | Err(content) => Some((name, content)),
             }
         }))
+    }
+
+    /// Returns the damage if the copy has a damaged state file.
+    pub(super) fn damaged_state(&self, out: &dyn Output) -> Option<Error> {
+        let is_damaged = |file: &&StateFile| {
+            out.state_file(file.name)
+                .is_some_and(|it| !file.is_intact(&it))
+        };
+        let file = STATE_FILES.iter().find(is_damaged)?;
+        Some(
+            self.home
+                .damaged(file.name, &"it is damaged or was cut short"),
+        )
     }
 
     /// Returns the damage if the copy lacks the records of a missing or empty store. Reads it only on suspicion.
