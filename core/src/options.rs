@@ -113,7 +113,7 @@ impl Options {
 
     /// Sets the largest size of a store file, in bytes. If the next record or batch does not fit, the log begins a new
     /// segment. A record or batch larger than this limit gets a segment of its own. The default is 64 MiB, and less
-    /// under a [size limit](Retention::bytes_max()) below 1.4 GiB.
+    /// under a [size limit](Retention::bytes_max()) below 1.4 GiB. A size above that limit counts as the default.
     #[must_use]
     pub fn segment_bytes_max(mut self, bytes: u64) -> Self {
         self.segment_bytes_max = bytes;
@@ -226,19 +226,23 @@ impl Options {
     /// Sets whether sealed segments are compressed. The default is `false`, because proglog 0.7.0 and older cannot read
     /// them. Reading a compressed log needs no option, and a [size limit](Retention::bytes_max()) counts compressed bytes.
     ///
-    /// A log opened by `Log::open` compresses on a thread, the newest segment first, and no append waits for that. After
+    /// A log opened by `Log::open` compresses on a thread, the newest segment first. After
     /// [`Log::open_on`](crate::Log::open_on), the append that begins a segment compresses the one before. Closing a log
     /// compresses about 64 MiB more, and leaves the rest to the next opening.
     ///
-    /// The active segment stays plain. So do damaged segments, those that a snapshot shares through a hard link, and a
-    /// server's streams.
+    /// A size limit compresses before it removes records. An append waits for compression only if the limit or the disk
+    /// has no room otherwise.
+    ///
+    /// The active segment stays plain. So do damaged segments, a server's streams, and segments that a snapshot shares
+    /// through a hard link, until it is deleted.
     #[must_use]
     pub fn compress(mut self, compress: bool) -> Self {
         self.compress = compress;
         self
     }
 
-    /// Like [`Options::compress`](Self::compress()), but no append compresses: the host calls `Log::compress_briefly`.
+    /// Like [`Options::compress`](Self::compress()), but the host calls `Log::compress_briefly`. An append
+    /// compresses only if it needs the space.
     #[cfg(feature = "internals")]
     #[doc(hidden)]
     #[must_use]
@@ -402,9 +406,10 @@ impl Retention {
         Self::default()
     }
 
-    /// Sets how many bytes the log's files may take: stores, indexes and preallocated space, as
-    /// [`Log::disk_bytes`](crate::Log::disk_bytes) counts them. The oldest segments are removed to make room, even if
-    /// they hold the last record of a key. Appends wait if they outrun the removal.
+    /// Sets how many bytes the log's files may take, as [`Log::disk_bytes`](crate::Log::disk_bytes) counts them. The
+    /// oldest segments are removed to make room, even if they hold the last record of a key. With
+    /// [`Options::compress`](Options::compress()), the log first compresses what it can. Appends wait if they outrun
+    /// either.
     ///
     /// With the default [`Options::segment_bytes_max`](Options::segment_bytes_max()), a segment takes at most a
     /// sixteenth of the limit. For limits from 1 MiB, the log then exceeds the limit by at most an eighth and one batch,
@@ -412,8 +417,8 @@ impl Retention {
     /// or from before the limit was set, stays until newer records fill those three quarters. A compaction needs further
     /// room for its copy.
     ///
-    /// If you set the size of segments, they are removed until the total fits, but the active one always stays. The log
-    /// can then exceed the limit by a few segments.
+    /// If you set a size of segments within the limit, they are removed until the total fits, but the active one always
+    /// stays. The log can then exceed the limit by a few segments.
     ///
     /// Opening a log removes nothing for its size. It shrinks as records are appended, or when you call
     /// [`Log::enforce_retention`](crate::Log::enforce_retention).

@@ -158,6 +158,24 @@ test("segments are compressed in the background", { timeout: 60_000 }, async () 
   assert.ok(!readdirSync(scratch.path).includes("compressed"));
 });
 
+test("a size limit keeps a whole burst that fits compressed, however rarely it is enforced", async () => {
+  const [batches, bytesMax] = [160, 2 << 20];
+  const reading = (/** @type {number} */ n) => ({ value: `{"sensor":${n % 100},"temp":21.${(n * 7919) % 97},"v":3.3}` });
+  for (const every of [5, batches]) {
+    const log = await Log.open(join(scratch.path, `burst-${every}`), { compress: true, durability: "buffered" });
+    for (let batch = 1; batch <= batches; batch++) {
+      await log.appendBatch(Array.from({ length: 500 }, (_, n) => reading(batch * 500 + n)));
+      if (batch % every !== 0) continue;
+      await log.enforceRetention({ bytesMax });
+      assert.ok((await log.diskBytes()) <= bytesMax);
+    }
+    const plainBytes = (await log.segments()).reduce((sum, it) => sum + Number(it.storeBytes), 0);
+    assert.ok(plainBytes > 2 * bytesMax);
+    assert.equal(recordsIn(log), batches * 500);
+    await log.close();
+  }
+});
+
 test("an oversized segment stays until newer records fill three quarters of the limit", async () => {
   const kept = [];
   for (const records of [40, 0, 1, 3, 1]) {
