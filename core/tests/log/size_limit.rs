@@ -94,6 +94,15 @@ fn a_limit_compresses_no_segment_that_must_go_anyway() -> Result<()> {
 }
 
 #[test]
+fn a_limit_compresses_an_oversized_segment_that_it_may_not_remove() -> Result<()> {
+    let log = Log::open_on(MemoryBackend::new(), compressing())?;
+    append(&log, 2000)?;
+    log.enforce_retention_with(&Retention::new().bytes_max(LIMIT), None)?;
+    assert!(log.disk_bytes()? <= LIMIT && log.lowest_offset() == Offset(0));
+    Ok(())
+}
+
+#[test]
 fn an_unfinished_compaction_does_not_keep_a_burst_from_being_compressed() -> Result<()> {
     // Let the compaction stop at each of its steps in turn.
     for steps in 1.. {

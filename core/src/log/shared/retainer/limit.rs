@@ -204,7 +204,7 @@ impl<B: Backend> Retainer<B> {
                     list.bases()[self.count_removed(limit, oldest, &list, incoming_bytes)?];
                 self.remove_before(&removing, list, from)?;
                 must_retry = true;
-            } else if beyond == 0 || !self.end_if_oversized(limit, &list, newest)? {
+            } else if !self.end_if_oversized(limit, &list, newest)? {
                 return Ok(Removable::Before { below, newest });
             }
         }
