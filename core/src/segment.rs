@@ -58,10 +58,11 @@ use self::standalone::Standalone;
 use crate::{
     Durability, Error, NewRecord, Offset, Options, Producer, Record, Result,
     error::BoxedError,
+    file_names::index_name,
     format::{ENTRY_BYTES, FRAME_BYTES_MIN, FrameRow, frame_bytes_max},
     index::Index,
     memory,
-    storage::{Backend, BackendFile},
+    storage::{Backend, BackendFile, contents::Contents},
     store::{StoreFile, StoreWriter},
 };
 
@@ -156,6 +157,16 @@ impl<B: Backend> Segment<B> {
             options: options.clone(),
             standalone: Standalone::default(),
         }
+    }
+
+    /// Returns a stand-in for a read-only segment whose store was removed. It has the same offsets, holds no file, and
+    /// fails every read.
+    pub(crate) fn without_files(&self) -> Result<Self, BoxedError> {
+        let (base, next) = (self.base(), self.files.published_to());
+        let contents = Contents::Removed(self.files.store_bytes());
+        let store = StoreFile::new(contents, self.files.store_file())?;
+        let index = Index::in_memory(index_name(base), self.options.index_bytes_max);
+        Ok(Self::of(base, next, store, index, &self.options, true))
     }
 
     /// Returns the store and the index, which readers share with the writer.

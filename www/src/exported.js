@@ -171,6 +171,11 @@ export class ExportedLog {
     return this.#number("compress") > 0;
   }
 
+  /** Closes the files of the sealed segments. Only in Node.js. */
+  closeIdleFiles() {
+    this.#number("close_idle_files");
+  }
+
   diskBytes() {
     return Number(this.#number("disk_bytes"));
   }

@@ -39,6 +39,7 @@ import { MEMORY_ADVICE, ProglogError } from "./error.js";
  * @property {(handle: number, name: number, nameLength: number) => number} remove_consumer
  * @property {(handle: number, offset: bigint, checksum: bigint) => number} check_position
  * @property {(handle: number) => number} compress
+ * @property {(handle: number) => number} close_idle_files
  * @property {(handle: number) => number} sync
  * @property {(handle: number) => number} close
  * @property {(handle: number) => bigint} lowest_offset

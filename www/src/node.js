@@ -159,7 +159,7 @@ async function openLog(directory, given, tar) {
       await log.close().catch(() => {});
       throw error;
     }
-    const calls = new OwnCalls(path, log, wasi);
+    const calls = new OwnCalls(path, log, wasi, () => exported.closeIdleFiles());
     calls.connection.addEventListener("abort", atExit(() => syncAtExit(exported, path)));
     /** The consumers in use. No other process has the log open. @type {Set<string>} */
     const names = new Set();
@@ -185,6 +185,9 @@ function syncAtExit(log, path) {
   }
 }
 
+/** A log that was not used for this long closes the files that it can open again. */
+const IDLE_MS = 2000;
+
 /**
  * Performs the calls on a log whose files are open in this process.
  *
@@ -198,6 +201,11 @@ class OwnCalls extends KnownOffsets {
   /** @type {ProglogError | undefined} */
   #ended;
   #connection = new AbortController();
+  #closeIdleFiles;
+  /** Set while the log may have idle files. @type {ReturnType<typeof setTimeout> | undefined} */
+  #idleTimer;
+  /** Whether a call has ended since the timer was set. */
+  #isUsed = false;
   /** @type {Map<string, Slots>} */
   #locks = new Map();
   /** The members of all channels. @type {Set<{ name: string, heard: (message: any) => void }>} */
@@ -212,9 +220,11 @@ class OwnCalls extends KnownOffsets {
    * @param {string} name
    * @param {OpenLog} log
    * @param {Wasi} wasi
+   * @param {() => void} closeIdleFiles
    */
-  constructor(name, log, wasi) {
+  constructor(name, log, wasi, closeIdleFiles) {
     super();
+    this.#closeIdleFiles = closeIdleFiles;
     this.name = name;
     this.#log = log;
     this.#wasi = wasi;
@@ -267,7 +277,23 @@ class OwnCalls extends KnownOffsets {
       if (isClose) this.end();
       else this.#read();
       repeatExitTasks();
+      if (this.#idleTimer) this.#isUsed = true;
+      else this.#restLater();
     }
+  }
+
+  /** Closes the files of the sealed segments once the log is idle. */
+  #restLater() {
+    if (this.#ended) return;
+    this.#isUsed = false;
+    this.#idleTimer = setTimeout(() => {
+      this.#idleTimer = undefined;
+      if (this.#isUsed) return this.#restLater();
+      // Ignore errors: one that matters makes the next call fail.
+      this.#done = this.#done.then(() => this.#ended ?? this.#closeIdleFiles()).catch(() => {});
+    }, IDLE_MS);
+    // The process need not wait for it. The timers of test environments may lack the method.
+    /** @type {{ unref?: () => void }} */ (this.#idleTimer).unref?.();
   }
 
   /**
@@ -316,6 +342,7 @@ class OwnCalls extends KnownOffsets {
     if (this.#ended) return;
     const reason = new ProglogError("Closed", "the log is closed; open it again");
     this.#ended = reason;
+    clearTimeout(this.#idleTimer);
     this.#connection.abort();
     this.#wasi.end();
     this.watchers.forEach((wake) => wake(reason));

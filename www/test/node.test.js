@@ -932,3 +932,18 @@ test("a redaction says whether a copy of the record may be left", async () => {
   await redactLast();
   await log.close();
 });
+
+test("an idle log closes the files of its sealed segments", { skip: process.platform !== "linux" }, async () => {
+  const directory = join(scratch.path, "idle");
+  const log = await Log.open(directory, { segmentBytesMax: 1000, durability: "written" });
+  const isOwn = (/** @type {string} */ fd) => fs.existsSync(`/proc/self/fd/${fd}`) && fs.readlinkSync(`/proc/self/fd/${fd}`).startsWith(directory);
+  const descriptors = () => readdirSync("/proc/self/fd").filter(isOwn).length;
+  await log.append("first");
+  const atRest = descriptors();
+  for (let n = 0; n < 20; n++) await log.append("x".repeat(600));
+  for (let n = 0n; n < 20n; n++) await log.read(n);
+  assert.ok(descriptors() > atRest);
+  while (descriptors() > atRest) await pause(50);
+  assert.equal((await log.read(1n))?.value.length, 600);
+  await log.close();
+});

@@ -54,6 +54,9 @@ impl Log<FsBackend> {
     /// itself and answers from the new state: with [`Error::OffsetOutOfRange`], or with the record that has this offset
     /// now.
     ///
+    /// So that removed files free their disk space, a segment is closed one to two seconds after its last read, and the
+    /// last segment within a second of its removal. One thread does this for all logs of the process.
+    ///
     /// While a writer has the log open, only the records that it has synced are visible, because a power cut could give
     /// the offsets of the others to new records. Without a writer, all whole records in the files are visible, as they
     /// would be to the next writer. To read records before their sync, set [`Options::durability`](Options::durability())
@@ -93,7 +96,7 @@ impl Log<FsBackend> {
     /// attempt to open them; [`Error::InvalidArgument`] if the directory holds no log; [`Error::Journaled`] if a
     /// server has stopped, or does not write the stream, while records of it are in its journal.
     pub fn open_read_only(directory: impl AsRef<Path>, options: Options) -> Result<Self> {
-        Self::open_read_only_on(FsBackend::open_read_only(directory)?, options)
+        Self::open_files(FsBackend::open_read_only(directory)?, options)
     }
 
     /// Opens the log in a directory that is already open as an [`FsBackend`]. The backend determines how files are
@@ -122,8 +125,11 @@ impl Log<FsBackend> {
         files.check_owner()?;
         let log = Self::open_on(files, options)?;
         #[cfg(not(target_family = "wasm"))]
-        if !log.is_read_only() {
-            super::shared::background::enable(&log.shared);
+        {
+            log.shared.reader.enable_close_timer();
+            if !log.is_read_only() {
+                super::shared::background::enable(&log.shared);
+            }
         }
         Ok(log)
     }

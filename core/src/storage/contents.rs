@@ -11,6 +11,8 @@ pub(crate) enum Contents<F> {
     Plain(F),
     Store(Arc<Compressed<F>>),
     Index(Arc<Compressed<F>>),
+    /// A file of this length that was removed, and then closed to free its space.
+    Removed(u64),
 }
 
 // The public `Store` and `Index` ask no more of their file than these bounds. The `Arc` would ask for both at once.
@@ -31,7 +33,7 @@ impl<F> From<F> for Contents<F> {
 impl<F: BackendFile> Contents<F> {
     pub(crate) fn compressed(&self) -> Option<&Compressed<F>> {
         match self {
-            Self::Plain(_) => None,
+            Self::Plain(_) | Self::Removed(_) => None,
             Self::Store(segment) | Self::Index(segment) => Some(segment),
         }
     }
@@ -52,10 +54,10 @@ impl<F: BackendFile> Contents<F> {
     }
 
     /// Returns the file that is read.
-    fn file(&self) -> &F {
+    fn file(&self) -> Option<&F> {
         match self {
-            Self::Plain(file) => file,
-            Self::Store(segment) | Self::Index(segment) => segment.file(),
+            Self::Plain(file) => Some(file),
+            _ => self.compressed().map(Compressed::file),
         }
     }
 }
@@ -66,6 +68,7 @@ impl<F: BackendFile> BackendFile for Contents<F> {
             Self::Plain(file) => file.len(),
             Self::Store(segment) => Ok(segment.plain_bytes()),
             Self::Index(segment) => Ok(segment.entries() * ENTRY_BYTES),
+            Self::Removed(bytes) => Ok(*bytes),
         }
     }
 
@@ -75,6 +78,7 @@ impl<F: BackendFile> BackendFile for Contents<F> {
             Self::Plain(file) => file.read_at(buffer, position),
             Self::Store(segment) => segment.read_store(buffer, position),
             Self::Index(segment) => segment.read_index(buffer, position),
+            Self::Removed(_) => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
@@ -100,7 +104,7 @@ impl<F: BackendFile> BackendFile for Contents<F> {
     }
 
     fn begin_sync(&self, bytes: Range<u64>) {
-        self.file().begin_sync(bytes);
+        self.file().inspect(|it| it.begin_sync(bytes));
     }
 
     fn reopen(&self) -> io::Result<Option<Self>> {
@@ -108,11 +112,11 @@ impl<F: BackendFile> BackendFile for Contents<F> {
     }
 
     fn is_removed(&self) -> io::Result<bool> {
-        self.file().is_removed()
+        self.file().map_or(Ok(true), F::is_removed)
     }
 
     fn is_shared(&self) -> io::Result<bool> {
-        self.file().is_shared()
+        self.file().map_or(Ok(false), F::is_shared)
     }
 
     fn map(&self, bytes: u64) -> io::Result<Option<Views>> {

@@ -52,15 +52,50 @@ pub(crate) fn inherited() -> BoxedError {
     Error::invalid(message.to_owned())
 }
 
+/// Runs `task`, and makes a `fork` wait for it, so that no child inherits its locks. It must be brief.
+#[cfg(not(target_family = "wasm"))]
+pub fn without_fork<T>(task: impl FnOnce() -> T) -> T {
+    struct Unlock;
+    impl Drop for Unlock {
+        fn drop(&mut self) {
+            allow_forks();
+        }
+    }
+    #[cfg(unix)]
+    count_forks();
+    delay_forks();
+    let _unlock = Unlock;
+    task()
+}
+
+/// Set during a `fork`, and during a task of [`without_fork`]. A mutex could not be unlocked without its guard.
+#[cfg(not(target_family = "wasm"))]
+static DELAYS_FORKS: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
+
+#[cfg(not(target_family = "wasm"))]
+extern "C" fn delay_forks() {
+    while DELAYS_FORKS.swap(true, std::sync::atomic::Ordering::Acquire) {
+        std::thread::sleep(std::time::Duration::from_micros(50));
+    }
+}
+
+#[cfg(not(target_family = "wasm"))]
+extern "C" fn allow_forks() {
+    DELAYS_FORKS.store(false, std::sync::atomic::Ordering::Release);
+}
+
 #[cfg(unix)]
 #[allow(unsafe_code, reason = "the call has no safe function")]
 fn count_forks() {
     extern "C" fn in_child() {
         FORKS.fetch_add(1, Relaxed);
+        allow_forks();
     }
     static REGISTER: std::sync::Once = std::sync::Once::new();
-    // SAFETY: the handler only changes an atomic, which is allowed between `fork` and `exec`.
-    REGISTER.call_once(|| _ = unsafe { libc::pthread_atfork(None, None, Some(in_child)) });
+    // SAFETY: the child's handler only changes atomics, which is allowed between `fork` and `exec`.
+    let register =
+        || unsafe { libc::pthread_atfork(Some(delay_forks), Some(allow_forks), Some(in_child)) };
+    REGISTER.call_once(|| _ = register());
 }
 
 #[cfg(not(target_family = "wasm"))]

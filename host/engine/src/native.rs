@@ -69,7 +69,7 @@ impl Opener for Files {
                 }
                 Log::open_files(files, options.clone())?
             }
-            Mode::Read => Log::open_read_only_on(files_to_read(&self.0)?, options.clone())?,
+            Mode::Read => Log::open_files(files_to_read(&self.0)?, options.clone())?,
         })
     }
 }

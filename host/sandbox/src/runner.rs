@@ -135,6 +135,7 @@ impl Runner {
         *lock(&runner.guest) = Some(guest);
         runner.start_retention();
         runner.compress_soon();
+        runner.close_unused_files_later();
         Ok(runner)
     }
 

@@ -38,7 +38,7 @@ impl<S: Storage> Session<S> {
         Ok(log(&self.logs, handle)?.replacements().cast_signed())
     }
 
-    /// Seals the full segments, and closes the files of all but the active one.
+    /// Seals the full segments, and closes the files of all but the active one. A read-only log closes its unused files.
     ///
     /// # Errors
     ///

@@ -187,10 +187,15 @@ impl<B: Backend> Log<B> {
         Ok(self.shared.retainer.enforce_briefly(is_requested)?)
     }
 
-    /// Seals the full segments, and closes the files of all but the active one. Only the wasm module uses this.
+    /// Seals the full segments, and closes the files of all but the active one. A read-only log closes those that it has
+    /// not read since the last call, and its last segment if that was removed. Only the wasm module uses this.
     #[cfg(feature = "internals")]
     #[doc(hidden)]
     pub fn close_idle_files(&self) -> Result<()> {
+        if self.is_read_only() {
+            self.shared.reader.close_unused_files();
+            return Ok(());
+        }
         drop(self.shared.writer.lock()?);
         self.shared.commit.lead().seal_all()?;
         drop(self.shared.segments.close_sealed());

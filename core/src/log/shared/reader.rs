@@ -1,6 +1,11 @@
 //! Reads records: without a lock, and without a system call if the files are mapped.
 
 mod refresh;
+#[cfg_attr(
+    all(target_family = "wasm", not(feature = "internals")),
+    allow(dead_code, reason = "only a module's host calls it")
+)]
+mod unused;
 
 use std::sync::Arc;
 
@@ -310,7 +315,7 @@ impl<B: Backend> Reader<B> {
                 let frames = match self.in_segment(at, |it| it.read_batch(at, read_bytes)) {
                     Ok(frames) => frames,
                     Err(e) if let Error::Gap { next, .. } = *e => {
-                        at = next;
+                        at = next.min(end);
                         continue;
                     }
                     Err(e) if e.is_corrupt() || e.is_out_of_range() => return Ok(first),

@@ -1,10 +1,18 @@
 //! The segments of a log as readers see them: their list, and the cache of open files.
 
 mod list;
+#[cfg(not(target_family = "wasm"))]
+mod timer;
 mod unsealed;
 
-use std::{collections::VecDeque, io, sync::Arc};
+use std::{
+    collections::VecDeque,
+    io,
+    sync::{Arc, TryLockError},
+};
 
+#[cfg(not(target_family = "wasm"))]
+use self::timer::CloseTimer;
 use self::unsealed::UnsealedSegments;
 pub(crate) use self::{
     list::{SegmentEntry, SegmentList},
@@ -39,6 +47,8 @@ pub(crate) struct Segments<B: Backend> {
     /// The sealed segments whose files are open, in the order in which they were opened. Locked while a thread opens,
     /// replaces or truncates such files.
     opened: Mutex<VecDeque<Arc<SegmentEntry<B>>>>,
+    #[cfg(not(target_family = "wasm"))]
+    close_timer: CloseTimer,
     unsealed: UnsealedSegments<B>,
     removals: Arc<Removals>,
     directory: Arc<Directory<B>>,
@@ -50,6 +60,8 @@ impl<B: Backend> Segments<B> {
         Self {
             list: ArcSwap::from_pointee(list),
             opened: Mutex::default(),
+            #[cfg(not(target_family = "wasm"))]
+            close_timer: CloseTimer::default(),
             unsealed: UnsealedSegments::new(),
             removals: Arc::default(),
             directory: Arc::clone(directory),
@@ -72,6 +84,11 @@ impl<B: Backend> Segments<B> {
         }
     }
 
+    #[cfg(not(target_family = "wasm"))]
+    pub(crate) fn close_timer(&self) -> &CloseTimer {
+        &self.close_timer
+    }
+
     pub(crate) fn unsealed(&self) -> &UnsealedSegments<B> {
         &self.unsealed
     }
@@ -90,6 +107,11 @@ impl<B: Backend> Segments<B> {
     /// Replaces the list. The caller has locked the writer.
     pub(crate) fn set_list(&self, list: impl Into<Arc<SegmentList<B>>>) {
         self.list.store(list.into());
+        #[cfg(not(target_family = "wasm"))]
+        if self.status.is_read_only() {
+            // The list has a new last segment.
+            self.close_timer.start();
+        }
     }
 
     /// Makes a segment's records below `next` visible to readers, and wakes the subscriptions that wait for them.
@@ -132,8 +154,19 @@ impl<B: Backend> Segments<B> {
         offset: Offset,
     ) -> Result<BoxedError, BoxedError> {
         if let Some(after) = list.entry_after(offset) {
-            let after = self.open(after)?;
-            if let Some(gap) = after.leading_gap()?.filter(|gap| gap.contains(offset)) {
+            let find = || {
+                Ok(self
+                    .open(after)?
+                    .leading_gap()?
+                    .filter(|it| it.contains(offset)))
+            };
+            let mut found: Result<_, BoxedError> = find();
+            if self.status.is_read_only() && matches!(found, Ok(None)) {
+                // A compaction may have moved the gap to the next segment since that was opened.
+                self.expire();
+                found = find();
+            }
+            if let Some(gap) = found? {
                 return Ok(gap.error(offset));
             }
         }
@@ -253,7 +286,34 @@ impl<B: Backend> Segments<B> {
             }
         }
         opened.push_back(Arc::clone(entry));
+        #[cfg(not(target_family = "wasm"))]
+        if self.closes_when_unused(entry) {
+            self.close_timer.start();
+        }
         Ok(files)
+    }
+
+    /// A writable log keeps mapped files, which take no descriptor. It closes them itself when it removes them.
+    fn closes_when_unused(&self, entry: &SegmentEntry<B>) -> bool {
+        self.status.is_read_only() || !entry.is_mapped()
+    }
+
+    /// Closes the sealed segments that were not read since the last call, and waits for no other thread. Returns whether
+    /// a later call may close more.
+    pub(crate) fn close_unused(&self) -> bool {
+        let mut opened = match self.opened.try_lock() {
+            Ok(opened) => opened,
+            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+            Err(TryLockError::WouldBlock) => return true,
+        };
+        opened.retain(|entry| {
+            let stays = entry.take_is_used() || !self.closes_when_unused(entry);
+            if !stays {
+                entry.close_files();
+            }
+            stays
+        });
+        opened.iter().any(|entry| self.closes_when_unused(entry))
     }
 
     /// Takes the oldest unsealed segment off the queue after it was sealed, and closes its files. The next read opens
@@ -317,13 +377,7 @@ impl<B: Backend> Segments<B> {
     /// Makes the next read of each sealed segment notice if another process has rewritten it. A store that is only
     /// mapped cannot be asked whether it was replaced, so it is opened again.
     pub(crate) fn expire(&self) {
-        self.begin_removal().opened.retain(|entry| {
-            if let Some(files) = entry.files().clone() {
-                entry.close_files();
-                *entry.expired() = files.has_store_file().then_some(files);
-            }
-            entry.expired().is_some()
-        });
+        self.begin_removal().opened.retain(|entry| entry.expire());
     }
 
     /// Returns a watch for bytes that are about to be read ahead. Call this before loading the segment list.

@@ -30,7 +30,7 @@ pub(crate) use self::wasi::*;
 pub use self::windows::*;
 #[cfg(not(target_family = "wasm"))]
 pub use {
-    crate::sync::process::{OwningProcess, PerProcess},
+    crate::sync::process::{OwningProcess, PerProcess, without_fork},
     address_space::{AddressShare, address_bytes},
     current::{current_names, current_path},
 };

@@ -10,7 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Durability, Options, embed::retention_interval};
+use proglog::{
+    Durability, Options,
+    embed::{retention_interval, system::without_fork},
+};
 use proglog_engine::Mode;
 
 use super::{Runner, timer::Timer};
@@ -18,6 +21,8 @@ use crate::guest::Guest;
 
 /// A log that was not used for this long closes the files that it can open again.
 const IDLE: Duration = Duration::from_secs(2);
+/// How often a read-only log closes the files that it has not read since, so that removed ones free their space.
+const UNUSED_FILES_INTERVAL: Duration = Duration::from_secs(1);
 /// How soon after an append a log looks for segments to compress.
 const COMPRESSED_AFTER: Duration = Duration::from_millis(100);
 /// If a step of a compression has held up other calls, they get this many times as long before the next one. Once
@@ -32,6 +37,7 @@ pub(super) struct Timers {
     retention: Option<Timer>,
     compression: Option<Timer>,
     idle: Option<Timer>,
+    unused_files: Option<Timer>,
     /// Whether the log was used since `idle` last ran.
     is_used: AtomicBool,
 }
@@ -56,6 +62,13 @@ impl Timers {
             retention: of_writer("proglog-retain", age_interval, Runner::remove_expired),
             compression: of_writer("proglog-compress", compressed_after, Runner::compress),
             idle: of_writer("proglog-idle", Some(IDLE), Runner::rest_if_idle),
+            unused_files: (mode == Mode::Read).then(|| {
+                timer(
+                    "proglog-idle",
+                    UNUSED_FILES_INTERVAL,
+                    Runner::close_unused_files,
+                )
+            }),
             is_used: AtomicBool::default(),
         }
     }
@@ -79,6 +92,7 @@ impl Runner {
             &timers.retention,
             &timers.compression,
             &timers.idle,
+            &timers.unused_files,
         ];
         others.into_iter().flatten().for_each(Timer::stop);
         timers.appender.stop();
@@ -168,6 +182,23 @@ impl Runner {
                 self.timers.is_used.store(false, Relaxed);
             }
         }
+    }
+
+    /// Starts the timer of a read-only log.
+    pub(super) fn close_unused_files_later(&self) {
+        self.timers.unused_files.as_ref().map(Timer::arm);
+    }
+
+    fn close_unused_files(&self) {
+        // A forked child may use a read-only log, and must not find it locked.
+        without_fork(|| {
+            if let Ok(slot) = self.guest.try_lock()
+                && slot.is_some()
+            {
+                let _ = self.call_locked(slot, Guest::close_idle_files);
+            }
+        });
+        self.close_unused_files_later();
     }
 
     fn rest_if_idle(&self) {

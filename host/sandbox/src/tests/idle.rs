@@ -35,3 +35,25 @@ fn idle_logs_hold_no_thread_and_only_the_files_of_their_active_segments() {
         }
     });
 }
+
+#[test]
+fn an_idle_reader_holds_no_removed_file() {
+    let root = directory();
+    let holds_removed = || {
+        let descriptors = fs::read_dir("/proc/self/fd").unwrap().flatten();
+        let mut paths = descriptors.filter_map(|it| fs::read_link(it.path()).ok());
+        paths.any(|it| it.starts_with(root.path()) && it.to_string_lossy().ends_with("(deleted)"))
+    };
+    let log = proglog::Log::open(root.path(), Options::new().segment_bytes_max(1000)).unwrap();
+    let fill = || (0..10).for_each(|_| _ = log.append(&[7; 600]).unwrap());
+    fill();
+    let reader = sandboxed::Log::open_read_only(root.path(), Options::new()).unwrap();
+    assert_eq!(reader.scan(..).flatten().count(), 10);
+    fill();
+    log.truncate_before(Offset(15)).unwrap();
+    wait_until(|| !holds_removed());
+    assert_eq!(reader.next_offset(), Offset(10));
+    let error = reader.read(Offset(9)).unwrap_err();
+    assert!(matches!(error, proglog::Error::OffsetOutOfRange { .. }));
+    assert_eq!(reader.scan(..).flatten().count(), 5);
+}

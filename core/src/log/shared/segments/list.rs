@@ -16,8 +16,8 @@ use crate::{
     sync::{
         Mutex, MutexGuard,
         atomic::{
-            AtomicU64,
-            Ordering::{AcqRel, Acquire, Release},
+            AtomicBool, AtomicU64,
+            Ordering::{AcqRel, Acquire, Relaxed, Release},
         },
         atomic_arc::{ArcSwapOption, Guard},
         lock,
@@ -234,6 +234,8 @@ pub(crate) struct SegmentEntry<B: Backend> {
     pub(crate) next: Option<Offset>,
     retention: Mutex<RetentionCache>,
     files: ArcSwapOption<SegmentFiles<B::File>>,
+    /// Whether the files were asked for since [`SegmentEntry::take_is_used`].
+    is_used: AtomicBool,
     /// Open files that may be used again unless another process has replaced them: see `Segments::expire`.
     expired: Mutex<Option<Arc<SegmentFiles<B::File>>>>,
 }
@@ -252,6 +254,7 @@ impl<B: Backend> SegmentEntry<B> {
             next,
             retention: Mutex::default(),
             files: ArcSwapOption::new(files),
+            is_used: true.into(),
             expired: Mutex::default(),
         })
     }
@@ -267,7 +270,21 @@ impl<B: Backend> SegmentEntry<B> {
     /// Returns the segment's files if they are open. Takes no lock.
     #[inline]
     pub(crate) fn files(&self) -> FilesGuard<B> {
+        // Write only after a change, so that the threads of a busy log keep sharing the cache line.
+        if !self.is_used.load(Relaxed) {
+            self.is_used.store(true, Relaxed);
+        }
         self.files.load()
+    }
+
+    /// Returns whether the files were asked for since the last call.
+    pub(super) fn take_is_used(&self) -> bool {
+        self.is_used.swap(false, Relaxed)
+    }
+
+    /// Returns whether the files are open, and take no descriptor.
+    pub(super) fn is_mapped(&self) -> bool {
+        self.files.load().as_ref().is_some_and(|it| it.is_mapped())
     }
 
     /// Sets the segment's files after they were opened, or after its index was rebuilt.
@@ -279,6 +296,16 @@ impl<B: Backend> SegmentEntry<B> {
     pub(crate) fn close_files(&self) {
         self.files.store(None);
         *self.expired() = None;
+    }
+
+    /// See `Segments::expire`. Returns whether the files stay open. This does not count as a use.
+    pub(super) fn expire(&self) -> bool {
+        let mut expired = self.expired();
+        if let Some(files) = self.files.load_full() {
+            self.files.store(None);
+            *expired = files.has_store_file().then_some(files);
+        }
+        expired.is_some()
     }
 
     pub(crate) fn retention_cache(&self) -> MutexGuard<'_, RetentionCache> {

@@ -1,5 +1,5 @@
 //! Wakes the workers of idle logs for their timed tasks: retention by age, and the sync interval. Also wakes the
-//! streams of read-only logs for their polls. All logs of the process share one thread for that, which runs only while an alarm is set.
+//! streams of read-only logs for their polls, and closes unused files. All logs of the process share one thread for that, which runs only while an alarm is set.
 
 use std::{
     collections::BTreeMap,
@@ -48,6 +48,20 @@ impl Alarm {
         let worker = Arc::downgrade(worker);
         let wake = |worker: Arc<Worker<T>>| worker.submit(|_| ()) || worker.lock().is_stopped;
         Self::run(Box::new(move || worker.upgrade().is_none_or(wake)), wait)
+    }
+
+    /// Calls `task` after `wait`. It must be brief, because the other alarms wait for it.
+    pub(crate) fn call(task: impl Fn() + Send + 'static, wait: Duration) -> Option<Self> {
+        let wake = move || {
+            task();
+            true
+        };
+        Self::run(Box::new(wake), wait)
+    }
+
+    /// Returns whether the alarm was set before a fork, and so will not ring in this process.
+    pub(crate) fn is_inherited(&self) -> bool {
+        !self.1.is_current()
     }
 
     fn run(wake: Wake, wait: Duration) -> Option<Self> {
