@@ -191,7 +191,6 @@ impl Model {
                     return Err("invalid_argument");
                 }
                 self.options = options;
-                self.sent = None;
                 self.find_latest();
                 None
             }
@@ -398,7 +397,13 @@ impl Model {
             self.segments.push(Segment::new(next));
         }
         self.find_latest();
-        self.sent = None;
+        if let Some(sent) = &mut self.sent {
+            sent.retain(|it| it.first < next);
+            if let Some(last) = sent.last_mut() {
+                let kept = usize::try_from(next - last.first).unwrap_or(usize::MAX);
+                last.sequences.truncate(kept);
+            }
+        }
         None
     }
 

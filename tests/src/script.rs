@@ -38,8 +38,7 @@ pub fn run(vector: &Vector, subject: &dyn Subject) {
         );
     }
     session.finish();
-    let files = subject
-        .files()
+    let files = without_producers(subject.files())
         .into_iter()
         .map(|(name, bytes)| (name, FileBytes::of(&bytes)));
     assert_eq!(
@@ -313,4 +312,11 @@ fn some(outcome: impl Serialize) -> Option<Value> {
 
 fn nothing((): ()) -> Option<Value> {
     None
+}
+
+/// Leaves out the file of producers. No model predicts it, because engines store it at different moments.
+#[must_use]
+pub fn without_producers(mut files: Files) -> Files {
+    files.remove("proglog.producers");
+    files
 }

@@ -17,14 +17,12 @@ impl<B: Backend> Log<B> {
     /// * If the number is higher, the record is appended.
     /// * If the log remembers the record with this number, nothing is appended. The call returns the offset of that
     ///   record, once it is as durable as this call requires. The log remembers the 1,024 producers that appended last,
-    ///   and the last 16 appends of each, whether batches or single records. After opening, it knows only those within
-    ///   the last 256 MiB of frames and the last 1,000,000 records, where a gap counts as one record.
+    ///   and the last 16 appends of each, whether batches or single records. It still does after a restart, and
+    ///   after retention, compaction or redaction has removed the records.
     /// * Otherwise the call returns [`Error::SequenceConflict`], which contains the last sequence number.
     ///
     /// So a record can be appended twice only if the log has forgotten its producer. That happens after 1,024 other
-    /// producers have appended. It also happens when the log is opened again and the producer's last record is not
-    /// within the limits above. The log has no separate file for producers: it reads the end of the log when a producer
-    /// first appends. If records are truncated, the log forgets that they were appended.
+    /// producers have appended. If records are truncated from the end, the log forgets that they were appended.
     ///
     /// # Errors
     ///
@@ -172,7 +170,7 @@ impl<B: Backend> Log<B> {
     /// that record is as durable as [`Options::durability`] requires. The producer's next record needs a higher
     /// sequence number. Returns `None` if the log does not remember the producer: see [`Log::append`].
     ///
-    /// On a log opened read-only, every call reads the end of the log.
+    /// On a log opened read-only, every call reads the file of producers, and the records that it does not cover.
     ///
     /// # Errors
     ///

@@ -5,7 +5,7 @@ use std::io;
 
 use super::{
     manifest,
-    shared::{consumers, outbox},
+    shared::{consumers, outbox, producers},
 };
 use crate::{
     Error, Offset, Result,
@@ -98,6 +98,7 @@ pub static STATE_FILES: &[StateFile] = &[
         for_copy: |contents, _| contents,
         repaired: |_, lowest| outbox::unshipped_from(lowest),
     },
+    producers::FILE,
 ];
 
 impl FileKind {

@@ -26,7 +26,7 @@ pub(super) mod directory;
 )]
 pub(super) mod outbox;
 pub(super) mod producer_table;
-mod producers;
+pub(super) mod producers;
 mod reader;
 pub(super) mod recover;
 mod retainer;
@@ -73,7 +73,8 @@ use self::{
 use crate::{
     Error, Offset, Options, Result,
     error::BoxedError,
-    file_names::{CURSOR_FILES, CUT_SUFFIX, FORMAT_FILE, is_snapshot},
+    file_names::{CUT_SUFFIX, is_snapshot},
+    log::files::STATE_FILES,
     report::Report,
     segment::remove_files,
     storage::{Backend, list_log},
@@ -95,8 +96,8 @@ pub(super) struct Shared<B: Backend> {
     pub(super) scheduler: Arc<Scheduler<B>>,
     pub(super) retainer: Arc<Retainer<B>>,
     pub(super) rewriter: Arc<Rewriter<B>>,
-    pub(super) producers: Arc<Producers<B>>,
     pub(super) truncator: Arc<Truncator<B>>,
+    pub(super) producers: Arc<Producers<B>>,
     pub(super) reader: Arc<Reader<B>>,
     pub(super) commit: Arc<GroupCommit<B>>,
     pub(super) writer: Arc<Writer<B>>,
@@ -144,8 +145,13 @@ impl<B: Backend> Shared<B> {
         let writer = Arc::new(Writer::new(opened.active, &segments));
         let commit = Arc::new(GroupCommit::new(opened.durable, &writer));
         let reader = Arc::new(Reader::new(&commit));
-        let truncator = Arc::new(Truncator::new(&commit, &consumers, opened.has_kept_files));
-        let producers = Arc::new(Producers::new(&reader, &writer));
+        let producers = Arc::new(Producers::new(&reader, &commit));
+        let truncator = Arc::new(Truncator::new(
+            &producers,
+            &commit,
+            &consumers,
+            opened.has_kept_files,
+        ));
         let rewriter = Arc::new(Rewriter::new(&truncator, &outbox));
         let retainer = Arc::new(Retainer::new(&rewriter, &truncator, &reader));
         let scheduler = Arc::new(Scheduler::new(&retainer, &rewriter, &commit));
@@ -159,6 +165,7 @@ impl<B: Backend> Shared<B> {
             if opened.has_cursors {
                 consumers.load()?;
             }
+            producers.recover()?;
         }
         Ok(Arc::new(Self {
             handles: 1.into(),
@@ -237,7 +244,7 @@ impl<B: Backend> Shared<B> {
             }
         }
         // A failure poisons the log, so that closing another clone reports it too.
-        let closed = self.close_with(|leader, writer| leader.seal_with_active(writer));
+        let closed = self.close_with(true, |leader, writer| leader.seal_with_active(writer));
         closed.unwrap_or_else(|| self.status.check_poisoned())
     }
 
@@ -246,7 +253,7 @@ impl<B: Backend> Shared<B> {
         self.status.check_owner()?;
         self.status.check_writable()?;
         self.writer.set_retention_due(false);
-        let removed = self.close_with(|_, _| self.remove_all());
+        let removed = self.close_with(false, |_, _| self.remove_all());
         removed.ok_or(Error::Closed)?
     }
 
@@ -254,6 +261,7 @@ impl<B: Backend> Shared<B> {
     /// was closed already.
     fn close_with(
         &self,
+        keeps_files: bool,
         last: impl FnOnce(&Leader<'_, B>, &mut WriterState<B>) -> Result<(), BoxedError>,
     ) -> Option<Result<(), BoxedError>> {
         // Let the threads work until a running rewrite ends. Stop them without a lock, because they may need any.
@@ -267,6 +275,7 @@ impl<B: Backend> Shared<B> {
             let synced = (self.writer.next_to_sync()).and_then(|next| self.commit.sync_to(next));
             let _ = synced.and_then(|_| self.retainer.enforce());
         }
+        let producers = keeps_files.then(|| self.producers.store_at_close());
         let _wakes = Postponed::begin();
         let done = {
             // Let running operations finish, because they must not be refused halfway.
@@ -282,7 +291,7 @@ impl<B: Backend> Shared<B> {
                     .map_or(Ok(()), |it| self.outbox.store_cursor(it));
                 let done = last(&leader, &mut writer);
                 self.status.begin_close();
-                done.and(stored)
+                producers.unwrap_or(Ok(())).and(done).and(stored)
             })
         };
         self.directory.release();
@@ -299,7 +308,7 @@ impl<B: Backend> Shared<B> {
     }
 }
 
-/// Removes the files of the segments with these base offsets and of the consumers, and then the directory if it is empty.
+/// Removes the files of the segments with these base offsets and the state files, and then the directory if it is empty.
 pub(super) fn remove_log(backend: &impl Backend, bases: &[Offset]) -> Result<(), BoxedError> {
     let names = list_log(backend).unwrap_or_default();
     if is_snapshot(&names) {
@@ -307,12 +316,13 @@ pub(super) fn remove_log(backend: &impl Backend, bases: &[Offset]) -> Result<(),
     }
     crate::segment::require_unheld(backend, bases)?;
     remove_files(backend, bases.iter().rev().copied())?;
-    for name in CURSOR_FILES {
-        crate::segment::remove_file(backend, &format!("{name}{CUT_SUFFIX}"))?;
-        crate::segment::remove_file(backend, name)?;
-    }
-    if names.iter().any(|name| name == FORMAT_FILE) {
-        crate::segment::remove_file(backend, FORMAT_FILE)?;
+    for file in STATE_FILES.iter().rev() {
+        for name in [&format!("{}{CUT_SUFFIX}", file.name), file.name] {
+            // A directory may have such a name. If the listing has failed, try them all.
+            if names.is_empty() || names.iter().any(|it| it == name) {
+                crate::segment::remove_file(backend, name)?;
+            }
+        }
     }
     let directory = backend.remove_directory();
     directory.map_err(|e| Error::io("remove directory", backend.name(), e))

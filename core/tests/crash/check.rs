@@ -144,7 +144,10 @@ fn opens(disk: &Disk, workload: Workload, stopped: &Stopped, how: How) -> Result
     held.ends.push(found_next);
     (held.lowest, held.values) = (found.lowest, found.values);
     held.sent.extend(stopped.sending.clone());
-    held.forget_sent();
+    // An interrupted reset may have forgotten all producers.
+    let is_reset = matches!(stopped.in_step, Some(Step::Reset));
+    held.sent
+        .retain(|sent| !is_reset && sent.next() <= found_next);
     sound(&log, disk)?;
     disk.kill(log);
     Ok(held)
@@ -192,27 +195,24 @@ fn goes_on(disk: &Disk, workload: Workload, found: &Held) -> Result<(), String> 
     Ok(())
 }
 
-/// Lets the producers send all their batches again. Batches that the log has must not be appended again. The others
-/// must be appended in order.
+/// Lets the producers send all their batches again. Batches that the log has, or has removed, must not be appended
+/// again. Those that it has lost or truncated must be appended in order.
 fn is_sent_again(
     disk: &Disk,
     workload: Workload,
     stopped: &Stopped,
     found: &Held,
 ) -> Result<(), String> {
-    if matches!(stopped.in_step, Some(Step::TruncateAfter(_) | Step::Reset)) {
-        // The interrupted truncation or reset may have removed any part of the batches.
-        return Ok(());
-    }
-    if workload.retained_bytes().is_some() {
-        // With retention, resending could cause earlier records to be removed.
-        return Ok(());
-    }
     let sent = stopped.held.sent.iter().chain(&stopped.sending);
-    let sent: Vec<Sent> = sent
-        .filter(|sent| sent.next() > found.next() || found.has_all_of(sent))
-        .cloned()
-        .collect();
+    let mut sent: Vec<Sent> = sent.cloned().collect();
+    match stopped.in_step {
+        Some(Step::Reset) => sent.retain(|sent| sent.first >= found.next()),
+        // The interrupted truncation may have left a part of a batch.
+        Some(Step::TruncateAfter(_)) => {
+            sent.retain(|sent| sent.next() <= found.next() || sent.first >= found.next());
+        }
+        _ => {}
+    }
     let mut held = found.clone();
     let mut offsets = Vec::new();
     for round in ["sent again", "sent a third time"] {
@@ -242,6 +242,11 @@ fn is_sent_again(
                     return Err(format!("{batch:?} {round} gave {appended:?}, not {first}"));
                 }
             }
+        }
+        if workload.retained_bytes().is_some() {
+            let lowest = log.lowest_offset().0.clamp(held.lowest, held.next());
+            held.values.drain(..(lowest - held.lowest) as usize);
+            held.lowest = lowest;
         }
         same(&log, &held, round)?;
         disk.kill(log);

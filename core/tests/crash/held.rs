@@ -39,13 +39,6 @@ impl Sent {
     }
 }
 
-/// Returns the producer id of the record at `offset`, if there is such a record and it has one.
-fn producer_of(log: &Log<Disk>, offset: u64) -> Option<String> {
-    let record = log.read(Offset(offset)).ok()?;
-    let producer = record.producer()?;
-    Some(String::from_utf8_lossy(producer.id).into_owned())
-}
-
 /// The content of a log.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Held {
@@ -57,9 +50,8 @@ pub(crate) struct Held {
     /// The batches that a truncation has split, each from its first offset to the offset after the cut. If a second
     /// truncation of such a batch is interrupted, any prefix of the batch may remain.
     pub(crate) cut: Vec<RangeInclusive<u64>>,
-    /// The producers' batches whose records are all still in the log.
+    /// The producers' batches that no truncation has reached. Their records may have been removed.
     pub(crate) sent: Vec<Sent>,
-    pub(crate) redacted: Vec<u64>,
     /// The next sequence number. It counts all records that appends have tried to write.
     pub(crate) sequences: u64,
 }
@@ -117,35 +109,10 @@ impl Held {
         if !self.may_become(&found) {
             return Err(format!("{:?} became {:?}", self.values, found.values));
         }
-        // The producer of each record that was kept. A compaction keeps the last batch of each producer completely.
-        let producers: Vec<Option<String>> = (self.lowest..self.next())
-            .map(|offset| producer_of(log, offset))
-            .collect();
-        let last_of = |id: &str| producers.iter().rposition(|of| of.as_deref() == Some(id));
-        let is_kept = |n: usize| {
-            let id = producers[n].as_deref();
-            let last = id.and_then(last_of);
-            let is_of_batch = |at: usize| {
-                producers[at].as_deref() == id || self.redacted.contains(&(self.lowest + at as u64))
-            };
-            last.is_some_and(|last| (n..=last).all(is_of_batch))
-        };
-        for sent in &self.sent {
-            let last = self
-                .sent
-                .iter()
-                .rfind(|other| other.producer == sent.producer);
-            let is_last = last.is_some_and(|last| last.first == sent.first);
-            let was_cut = (sent.next()..self.next())
-                .any(|n| producers[(n - self.lowest) as usize].as_deref() == Some(sent.producer));
-            if is_last && !was_cut && self.has_all_of(sent) && !found.has_all_of(sent) {
-                return Err(format!("{sent:?} was not kept in {:?}", found.values));
-            }
-        }
         let active = log.segments().last().map_or(0, |last| last.base.0);
         let sealed = active.saturating_sub(self.lowest) as usize;
         for (n, value) in found.values.iter().enumerate().take(sealed) {
-            if value.is_some() && self.is_obsolete(n, &self.values) && !is_kept(n) {
+            if value.is_some() && self.is_obsolete(n, &self.values) {
                 return Err(format!(
                     "the compaction must remove the value with index {n} from {:?}",
                     found.values
@@ -153,12 +120,11 @@ impl Held {
             }
         }
         *self = found;
-        self.forget_sent();
         Ok(())
     }
 
-    /// Returns whether the log has every record of `sent`, and so must recognise a retry of that batch.
-    pub(crate) fn has_all_of(&self, sent: &Sent) -> bool {
+    /// Returns whether the log has every record of `sent`.
+    fn has_all_of(&self, sent: &Sent) -> bool {
         sent.first >= self.lowest
             && sent.next() <= self.next()
             && (sent.first..sent.next())
@@ -166,7 +132,7 @@ impl Held {
     }
 
     /// Drops the batches from `self.sent` that have lost a record.
-    pub(crate) fn forget_sent(&mut self) {
+    pub(crate) fn forget_removed(&mut self) {
         let sent = std::mem::take(&mut self.sent);
         let kept = sent.into_iter().filter(|sent| self.has_all_of(sent));
         self.sent = kept.collect();
@@ -241,19 +207,7 @@ impl Held {
             }
             Step::SkipTo(next) => self.skip_to(*next),
             Step::Compact => self.compacted(log)?,
-            Step::Redact(offset) => {
-                self.values[(offset - self.lowest) as usize] = None;
-                self.redacted.push(*offset);
-                // A redacted batch still counts as its producer's last, so the log need not keep earlier batches.
-                let redacted = self
-                    .sent
-                    .iter()
-                    .find(|it| (it.first..it.next()).contains(offset));
-                match redacted.map(|it| it.producer) {
-                    Some(producer) => self.sent.retain(|it| it.producer != producer),
-                    None => self.sent.clear(),
-                }
-            }
+            Step::Redact(offset) => self.values[(offset - self.lowest) as usize] = None,
             Step::Sync | Step::TruncateBefore(_) | Step::Reopen | Step::Reserve(_) => {}
         }
         let (lowest, next) = (log.lowest_offset().0, log.next_offset().0);
@@ -273,7 +227,6 @@ impl Held {
         }
         self.values.drain(..(lowest - self.lowest) as usize);
         self.lowest = lowest;
-        self.sent.retain(|sent| sent.first >= lowest);
         Ok(())
     }
 }

@@ -181,7 +181,12 @@ impl Case {
     }
 
     fn run(self, disk: &Disk) -> Result<Stopped, String> {
-        self.workload.run(disk, Held::default(), self.durability)
+        let mut stopped = self.workload.run(disk, Held::default(), self.durability)?;
+        if matches!(self.fault, Fault::Full | Fault::Quota) {
+            // This disk stays full even after a removal, so the log could not store the producers of those records.
+            stopped.held.forget_removed();
+        }
+        Ok(stopped)
     }
 
     /// Returns the maximum number of states to check after a power cut.

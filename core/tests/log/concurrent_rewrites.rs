@@ -89,10 +89,11 @@ fn a_snapshot_during_a_compaction_revives_no_deleted_key() -> Result<()> {
 }
 
 #[test]
-fn a_compaction_keeps_a_last_batch_that_arrives_while_it_begins() -> Result<()> {
+fn a_compaction_forgets_no_producer_that_arrives_while_it_begins() -> Result<()> {
     let files = MemoryBackend::new();
     let log = Log::open_on(files.clone(), segments_of(2))?;
-    log.append_batch(["a", "b"])?;
+    // Each of these records takes a step.
+    log.append_batch(&vec![vec![0; 256 << 10]; 2])?;
     let (record, compaction) = (
         NewRecord::new("old").key("k").producer("p", 1),
         Compaction::new(),

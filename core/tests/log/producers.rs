@@ -2,6 +2,8 @@
 //! it is sent. An append that expects a certain offset gets this offset or fails.
 #![cfg(not(target_family = "wasm"))]
 
+mod file;
+
 use std::{ops::Range, thread, time::Duration};
 
 use proglog::{
@@ -230,9 +232,12 @@ fn the_producers_are_remembered_that_appended_last() -> Result<()> {
 }
 
 #[test]
-fn what_stands_further_back_is_forgotten_once_the_log_is_opened_again() -> Result<()> {
+fn without_the_file_only_the_last_million_records_are_searched() -> Result<()> {
     let files = MemoryBackend::new();
-    let open = || Log::open_on(files.clone(), options().durability(Durability::Buffered));
+    let open = || {
+        let _ = files.remove("proglog.producers");
+        Log::open_on(files.clone(), options().durability(Durability::Buffered))
+    };
     let log = open()?;
     log.append(record("a", 1))?;
     for _ in 0..9 {
@@ -242,11 +247,11 @@ fn what_stands_further_back_is_forgotten_once_the_log_is_opened_again() -> Resul
     let log = open()?;
     assert_eq!(log.append(record("a", 1))?, Offset(0));
     log.append("one more")?;
+    log.close()?;
+    let log = Log::open_on(files.clone(), options())?;
     assert_eq!(log.append(record("a", 1))?, Offset(0));
     log.close()?;
-    let log = open()?;
-    assert_eq!(log.producer_last("a")?, None);
-    assert_eq!(log.append(record("a", 1))?, Offset(1_000_001));
+    assert_eq!(open()?.producer_last("a")?, None);
     Ok(())
 }
 
@@ -263,6 +268,7 @@ fn what_is_left_out_is_no_reason_to_forget() -> Result<()> {
             log.append("of no one")?;
         }
         log.close()?;
+        files.remove("proglog.producers").unwrap();
         let log = open()?;
         assert_eq!(last(log.producer_last("a")?), Some((2, 1)), "{left_out}");
         assert_eq!(log.append_batch(batch("a", &[1, 2]))?, offsets(0..2));
@@ -307,18 +313,11 @@ fn what_is_known_after_opening_is_what_was_known_before() -> Result<()> {
         let again = Log::open_on(copy, options())?;
         for (id, log) in ids.iter().flat_map(|&id| [(id, &log), (id, &again)]) {
             let of_it: Vec<_> = sent.iter().rev().filter(|sent| sent.0 == id).collect();
-            for (n, (_, sequences, offsets)) in of_it.iter().take(16).enumerate() {
+            for (_, sequences, offsets) in of_it.iter().take(16) {
                 // Expect an impossible offset, so that the log refuses any batch that it does not recognise as a retry.
                 let nowhere = AppendOptions::new().expected_next_offset(Offset(u64::MAX));
-                match log.append_batch_with(batch(id, sequences), nowhere) {
-                    Ok(found) => assert_eq!(&found, offsets, "{seed}"),
-                    // A compaction may have removed a part of the batch, but not if it is the producer's last one.
-                    Err(Error::SequenceConflict { .. }) if n > 0 => {
-                        let mut all = offsets.start.0..offsets.end.0;
-                        assert!(all.any(|n| log.read(Offset(n)).is_err()), "{seed}");
-                    }
-                    Err(e) => panic!("{seed}: {e}"),
-                }
+                let found = log.append_batch_with(batch(id, sequences), nowhere)?;
+                assert_eq!(&found, offsets, "{seed}");
             }
             let last_sent = of_it.first().map(|(_, sequences, offsets)| {
                 let last = sequences.last().copied().unwrap_or_default();
@@ -416,13 +415,12 @@ fn what_is_truncated_was_not_appended() -> Result<()> {
     assert_eq!(log.append(record("a", 4))?, Offset(3));
     assert_eq!(log.append(record("a", 7))?, Offset(5));
     is_passed(log.append(record("a", 6)), (7, 5));
-    // After `truncate_before`, the log still recognises retries of the removed records until it is reopened.
+    // After `truncate_before`, the log still recognises retries of the removed records.
     log.truncate_before(Offset(6))?;
     assert_eq!(log.append(record("a", 7))?, Offset(5));
     log.close()?;
     let log = Log::open_on(disk, options().segment_bytes_max(100))?;
-    assert_eq!(log.producer_last("a")?, None);
-    assert_eq!(log.append(record("a", 7))?, Offset(6));
+    assert_eq!(log.append(record("a", 7))?, Offset(5));
     log.reset()?;
     assert_eq!(log.producer_last("a")?, None);
     assert_eq!(log.append(record("a", 7))?, Offset(0));
@@ -455,7 +453,7 @@ fn damaged_records_are_stepped_over() -> Result<()> {
     }
     log.append_batch(batch("b", &[1, 2, 3]))?;
     let damaged = [25, 26, 31, 36, 41].map(|offset| log.locate(Offset(offset)).unwrap());
-    log.close()?;
+    let disk = disk.killed();
     for place in damaged {
         let store = format!("{}.store", place.segment);
         let file = proglog::storage::Backend::open(&disk, &store, proglog::storage::Access::Write)
@@ -783,7 +781,6 @@ fn what_is_copied_is_appended_whatever_is_known() -> Result<()> {
     Ok(())
 }
 
-/// Compaction keeps every record of a producer's last batch, until that producer appends again.
 #[test]
 fn what_was_compacted_is_sent_again_in_vain() -> Result<()> {
     let disk = FaultBackend::new();
@@ -798,31 +795,26 @@ fn what_was_compacted_is_sent_again_in_vain() -> Result<()> {
     }
     let compaction = Compaction::new();
     log.compact(&compaction)?;
-    assert!(matches!(log.read(Offset(0)), Err(Error::Gap { .. })));
+    assert!(
+        log.scan(..)
+            .all(|it| it.is_ok_and(|it| it.producer().is_none()))
+    );
     let next = log.next_offset();
     assert_eq!(log.append(keyed("a", 1))?, Offset(0));
     log.close()?;
     let log = Log::open_on(disk.clone(), options())?;
-    // After reopening, a retry of the compacted sequence 1 is refused. Retries of the kept batches still succeed.
-    is_passed(log.append(keyed("a", 1)), (3, 2));
+    assert_eq!(log.append(keyed("a", 1))?, Offset(0));
     assert_eq!(
         log.append_batch([keyed("a", 2), keyed("a", 3)])?,
         offsets(1..3)
     );
     assert_eq!(log.append(keyed("b", 7))?, Offset(3));
     assert_eq!(log.next_offset(), next);
-    // After the producer has appended more, a compaction removes the batch.
-    log.append(record("a", 4))?;
-    log.compact(&compaction)?;
-    assert!(matches!(log.read(Offset(2)), Err(Error::Gap { .. })));
-    assert_eq!(log.read(Offset(3))?.value(), b"value");
     Ok(())
 }
 
-/// Compaction keeps a producer's last record even if its key was deleted. It must then keep the tombstone too, or the
-/// key would reappear.
 #[test]
-fn the_deletion_of_a_key_stays_while_a_record_of_it_does() -> Result<()> {
+fn a_deleted_key_keeps_no_value_for_its_producer() -> Result<()> {
     let disk = FaultBackend::new();
     let log = Log::open_on(disk.clone(), options().segment_bytes_max(200))?;
     log.append(record("a", 1).key("key"))?;
@@ -833,9 +825,6 @@ fn the_deletion_of_a_key_stays_while_a_record_of_it_does() -> Result<()> {
     let compaction = Compaction::new().tombstones_kept(Duration::ZERO);
     log.compact(&compaction)?;
     assert_eq!(log.append(record("a", 1).key("key"))?, Offset(0));
-    assert_eq!(log.read(Offset(1))?.value(), b"");
-    log.append(record("a", 2))?;
-    log.compact(&compaction)?;
     for offset in [0, 1] {
         assert!(matches!(log.read(Offset(offset)), Err(Error::Gap { .. })));
     }

@@ -245,7 +245,7 @@ fn gaps_do_not_erase_records_appended_after_a_cut_between_two_segments() -> Resu
 }
 
 #[test]
-fn a_compaction_keeps_a_record_that_a_cut_makes_its_producers_last() -> Result<()> {
+fn a_cut_during_a_compaction_makes_an_earlier_record_its_producers_last() -> Result<()> {
     for steps in 0.. {
         let files = MemoryBackend::new();
         let log = Log::open_on(files.clone(), options())?;
@@ -256,17 +256,19 @@ fn a_compaction_keeps_a_record_that_a_cut_makes_its_producers_last() -> Result<(
         log.append(record())?;
         // After reopening, the compaction has to search for the producers.
         log.close()?;
-        let (log, settings) = (Log::open_on(files, options())?, Compaction::new());
+        let (log, settings) = (Log::open_on(files.clone(), options())?, Compaction::new());
         let mut compaction = pin!(log.compact_in_steps(&settings));
-        if (0..steps).any(|_| step(compaction.as_mut()).is_ready()) || log.read(Offset(0)).is_err()
-        {
+        if (0..steps).any(|_| step(compaction.as_mut()).is_ready()) {
             break;
         }
         log.truncate_after(Offset(1))?;
         log.append(record())?;
         log.append(record())?;
         finish(compaction)?;
-        assert!(log.read(Offset(0)).is_ok(), "cut after {steps} steps");
+        for log in [&log, &Log::open_read_only_on(files, options())?] {
+            let last = log.producer_last("p")?.map(|it| (it.sequence, it.offset));
+            assert_eq!(last, Some((0, Offset(0))), "cut after {steps} steps");
+        }
     }
     Ok(())
 }

@@ -232,7 +232,8 @@ impl Guest {
 
     /// Closes the log, but keeps it open for reading.
     pub(crate) fn stop_writing(&mut self) -> Result<()> {
-        let scans = self.compression_scans();
+        // After a crash, the log searches its last records for producers.
+        let scans = 1 + self.compression_scans();
         let result = self.long_call(scans, |exports| &exports.stop_writing, self.handle)?;
         self.nothing(result)?;
         self.has_stopped = true;

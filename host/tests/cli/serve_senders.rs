@@ -54,12 +54,13 @@ fn a_records_producer_outlives_every_removal(engine: &str) {
             assert_eq!(post(&site, log, &[1, 2]), (200, json!(0)));
             assert_eq!(post(&site, log, &[5]), (200, json!(2)));
             let end = fill(&site, log);
+            if removal == "redact" {
+                site.ok(&format!("DELETE /v1/records{log}?offset=2"), "");
+            }
             site.ok(&format!("POST /v1/compact{log}"), "");
-            match removal {
-                "before" => site.ok(&format!("DELETE /v1/records{log}?before={end}"), ""),
-                "redact" => site.ok(&format!("DELETE /v1/records{log}?offset=2"), ""),
-                _ => Value::Null,
-            };
+            if removal == "before" {
+                site.ok(&format!("DELETE /v1/records{log}?before={end}"), "");
+            }
         }
         site.end(Signal::KILL);
         for log in [site.file("s", ""), site.dir.clone()]

@@ -12,7 +12,7 @@ mod workload;
 use fastrand::Rng;
 use proglog_tests::{
     model::Model,
-    script::{Session, assert_same_files},
+    script::{Session, assert_same_files, without_producers},
     seeds,
     subject::{Files, MAPPED, Subject},
     trials::Case,
@@ -90,7 +90,8 @@ fn run_one(subject: &dyn Subject, rng: &mut Rng) {
         );
     }
     session.finish();
-    assert_same_files(&subject.files(), &model.files(), &told(&settings, &script));
+    let files = without_producers(subject.files());
+    assert_same_files(&files, &model.files(), &told(&settings, &script));
 }
 
 fn told(settings: &Settings, script: &[serde_json::Value]) -> String {

@@ -1,21 +1,15 @@
 //! Compaction: keeps only the latest record of each key.
 
-use std::{
-    collections::HashMap, hash::BuildHasher, hash::RandomState, ops::Range, sync::Arc,
-    time::Duration,
-};
+use std::{collections::HashMap, hash::BuildHasher, hash::RandomState, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
 #[cfg(doc)]
 use crate::NewRecord;
 use crate::{
-    Error, GapCause, Log, Offset, Options, Record, Result,
+    Error, GapCause, Log, Offset, Record, Result,
     error::BoxedError,
-    log::{
-        Sequencer,
-        shared::{segments::SegmentEntry, subscribers::Truncation},
-    },
+    log::shared::{segments::SegmentEntry, subscribers::Truncation},
     memory::{self, OutOfMemory},
     steps::{Step, finish, pause},
     storage::Backend,
@@ -98,17 +92,10 @@ impl Compaction {
         &self,
         scan: &dyn Fn() -> I,
     ) -> Result<impl Fn(Offset) -> bool + use<E, I>, E> {
-        let (mut producers, mut outcome) = (Sequencer::new(Options::new()), Ok(()));
-        producers.remember(
-            scan()
-                .map_while(|it| it.map_err(|e| outcome = Err(e)).ok())
-                .flatten(),
-        );
-        outcome?;
-        let (kept, hasher) = (Kept(producers.last_offsets()), RandomState::new());
+        let hasher = RandomState::new();
         let (mut parts, mut outdated) = (vec![Part::default()], Bits::default());
         while let Some(part) = parts.pop() {
-            let mut keys = Keys::new(part, self.memory_bytes_max, &hasher, &kept);
+            let mut keys = Keys::new(part, self.memory_bytes_max, &hasher);
             for portion in scan() {
                 for record in portion? {
                     if let Some(obsolete) = keys.take(&record.as_borrowed(), &mut parts) {
@@ -122,7 +109,7 @@ impl Compaction {
                 }
             }
         }
-        Ok(move |offset: Offset| outdated.has(offset.0) && !kept.has(offset))
+        Ok(move |offset: Offset| outdated.has(offset.0))
     }
 }
 
@@ -214,9 +201,8 @@ impl<B: Backend> Log<B> {
     /// Removes each record whose key has a later record. A *tombstone*, which is a record with a key and no value,
     /// deletes its key. The tombstone itself is removed later: see [`Compaction::tombstones_kept`].
     ///
-    /// Records without a key stay, and so do all records in the active segment. Each [producer](NewRecord::producer)'s
-    /// last batch also stays, so that the log can recognise a retry. A reader can therefore see an older record of a
-    /// key before the newest one.
+    /// Records without a key stay, and so do all records in the active segment. A [producer](NewRecord::producer)'s
+    /// retry of a removed record still gets its former offset.
     ///
     /// The remaining records keep their offsets. The offsets of removed records become [gaps](crate::Gap).
     ///
@@ -261,11 +247,7 @@ impl<B: Backend> Log<B> {
             let (_rewriting, truncations) = shared.rewriter.lock_and_watch();
             // Ignore cuts during the wait for the lock, because no record has been chosen yet.
             truncations.take();
-            // Read the end first, because the search for producers can miss the batches that are appended during it.
             let end = self.next_offset();
-            // Find each producer's last records before the sync, so that the sync makes them durable. Only then may the
-            // producer's earlier records be removed.
-            let kept = Kept(shared.producers.last_batches().await?);
             // A later record must be durable before the records that it makes obsolete are removed.
             shared.appender.sync()?;
             shared.commit.lead().seal_all()?;
@@ -277,7 +259,7 @@ impl<B: Backend> Log<B> {
             // The list of marks grows by doubling.
             memory::require(list.entries().len() * 3 * size_of::<Marked<B>>())?;
             let mut marks = Marks::of(sealed);
-            self.mark_obsolete(compaction, end, &kept, &mut marks)
+            self.mark_obsolete(compaction, end, &mut marks)
                 .await?;
             Ok(self.rewrite_marked(marks, &truncations).await?)
         }
@@ -288,7 +270,6 @@ impl<B: Backend> Log<B> {
         &self,
         compaction: &Compaction,
         end: Offset,
-        kept: &Kept,
         marks: &mut Marks<B>,
     ) -> Result<(), BoxedError> {
         let now_ms = compaction
@@ -297,7 +278,7 @@ impl<B: Backend> Log<B> {
         let hasher = RandomState::new();
         let (mut parts, mut step) = (vec![Part::default()], Step::default());
         while let Some(part) = parts.pop() {
-            let mut keys = Keys::new(part, compaction.memory_bytes_max, &hasher, kept);
+            let mut keys = Keys::new(part, compaction.memory_bytes_max, &hasher);
             let mut records = self.scan(..end);
             while let Some(record) = records.next_borrowed() {
                 let bytes = record.as_ref().map_or(0, |it| it.frame().len());
@@ -305,8 +286,10 @@ impl<B: Backend> Log<B> {
                     Ok(record) => {
                         memory::reserve_in_map(&mut keys.latest, 1)?;
                         memory::require(record.key().map_or(0, <[u8]>::len))?;
-                        let obsolete = keys.take(&record, &mut parts);
-                        if let Some(obsolete) = obsolete.filter(|&offset| !kept.has(offset)) {
+                        if record.producer().is_some() {
+                            self.shared.producers.note_seen();
+                        }
+                        if let Some(obsolete) = keys.take(&record, &mut parts) {
                             marks.obsolete(obsolete)?;
                         }
                     }
@@ -325,8 +308,7 @@ impl<B: Backend> Log<B> {
                 }
             }
             for latest in keys.latest.into_values() {
-                let should_remove = latest.is_tombstone_to_go(compaction.tombstones_kept, now_ms);
-                if should_remove && !kept.has(latest.offset) {
+                if latest.is_tombstone_to_go(compaction.tombstones_kept, now_ms) {
                     marks.tombstone(latest.offset)?;
                 }
                 if step.is_full_after(0) {
@@ -371,7 +353,7 @@ impl<B: Backend> Log<B> {
                 .lowest_truncation(truncations)?
                 .is_some()
             {
-                // The cut may have changed which records are durable, and which are a producer's last.
+                // The cut may have changed which records are durable, and which are a key's latest.
                 LeftAloneReason::Truncated
             } else {
                 match self
@@ -420,17 +402,6 @@ impl<B: Backend> Log<B> {
     }
 }
 
-/// The offsets of the last records of each producer, lowest first. Compaction does not remove these records.
-struct Kept(Vec<Range<Offset>>);
-
-impl Kept {
-    fn has(&self, offset: Offset) -> bool {
-        let after = self.0.partition_point(|batch| batch.start <= offset);
-        let batch = after.checked_sub(1).and_then(|at| self.0.get(at));
-        batch.is_some_and(|batch| offset < batch.end)
-    }
-}
-
 /// A partition of the keys: those whose hash has `value` in its lowest `bits` bits.
 #[derive(Clone, Copy, Debug, Default)]
 struct Part {
@@ -458,7 +429,6 @@ impl Part {
 struct Keys<'a> {
     part: Part,
     hasher: &'a RandomState,
-    kept: &'a Kept,
     latest: HashMap<Box<[u8]>, Latest>,
     bytes: u64,
     bytes_max: u64,
@@ -470,8 +440,6 @@ struct Latest {
     is_tombstone: bool,
     /// Whether the key has an older record.
     has_older: bool,
-    /// Whether an older record of the key survives compaction because it is in a producer's last batch.
-    has_kept: bool,
     appended_ms: Option<u64>,
 }
 
@@ -480,11 +448,10 @@ struct Latest {
 const KEY_BYTES_BESIDE: u64 = 128;
 
 impl<'a> Keys<'a> {
-    fn new(part: Part, bytes_max: u64, hasher: &'a RandomState, kept: &'a Kept) -> Self {
+    fn new(part: Part, bytes_max: u64, hasher: &'a RandomState) -> Self {
         Self {
             part,
             hasher,
-            kept,
             latest: HashMap::new(),
             bytes: 0,
             bytes_max,
@@ -502,12 +469,10 @@ impl<'a> Keys<'a> {
             offset: record.offset(),
             is_tombstone: record.value().is_empty(),
             has_older: false,
-            has_kept: false,
             appended_ms: record.appended_ms(),
         };
         if let Some(before) = self.latest.get_mut(key) {
             latest.has_older = true;
-            latest.has_kept = before.has_kept || self.kept.has(before.offset);
             return Some(std::mem::replace(before, latest).offset);
         }
         self.bytes += key.len() as u64 + KEY_BYTES_BESIDE;
@@ -526,9 +491,7 @@ impl<'a> Keys<'a> {
 
 impl Latest {
     fn is_tombstone_to_go(&self, kept: Duration, now_ms: Option<u64>) -> bool {
-        // A tombstone must stay as long as an older record of its key does. Otherwise that record would count as the
-        // latest one.
-        if !self.is_tombstone || self.has_kept {
+        if !self.is_tombstone {
             return false;
         }
         if kept.is_zero() {

@@ -16,7 +16,8 @@ use crate::{
 impl<B: Backend> Log<B> {
     /// Permanently erases one record, for example because it holds personal data. Afterwards no file of the log
     /// contains its bytes, and a [gap](crate::Gap) with the cause [`GapCause::Redacted`] takes its place. The removal
-    /// is atomic, and durable when this returns.
+    /// is atomic, and durable when this returns. The log still remembers the id and the sequence of the record's
+    /// [producer](crate::NewRecord::producer), so that a retry does not bring the record back.
     ///
     /// Returns `true` if a copy of the record may be left. That is so if its store file was hard-linked elsewhere, as by a
     /// [snapshot](Log::snapshot); redact it there too. The bytes may also remain on disk until their blocks are
@@ -76,6 +77,9 @@ impl<B: Backend> Log<B> {
         let record = self.read(offset)?;
         let record_bytes = record.frame().len() as u64;
         let is_set_aside = may_be_set_aside(shared.directory.backend(), &record).await;
+        if record.producer().is_some() {
+            shared.producers.note_seen();
+        }
         drop(record);
         if shared.segments.unsealed().count() > 0 {
             // Free the preallocated space of full segments before asking how much space is left.
@@ -196,7 +200,10 @@ impl<B: Backend> Log<B> {
                     _ => break,
                 },
                 Err(e) => return Err(e),
-                Ok(_) => {
+                Ok(record) => {
+                    if record.producer().is_some() {
+                        shared.producers.note_seen();
+                    }
                     let Some(entry) = self.sealed_entry_of(offset)? else {
                         continue;
                     };

@@ -218,6 +218,10 @@ impl<B: Backend> Appender<B> {
             true => self.scheduler.after_roll()?,
             false => self.commit.seal_to_fewer_than(UNSEALED_MAX)?,
         }
+        // In a log with threads, the sealer does this.
+        if !self.scheduler.worker().is_enabled() {
+            self.producers.store_if_behind()?;
+        }
         Ok(None)
     }
 

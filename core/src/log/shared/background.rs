@@ -197,6 +197,7 @@ fn run_sealer(log: &Shared<FsBackend>) {
         if is_due || unsealed() >= UNSEALED_KEPT {
             // A failure poisons the log, and the next append reports that.
             let _ = log.commit.lead().seal_all();
+            let _ = log.producers.store_if_behind();
             full_since = None;
         }
         full_since = (unsealed() > 0).then(|| full_since.unwrap_or_else(Instant::now));

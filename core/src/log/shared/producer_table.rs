@@ -1,12 +1,12 @@
 //! Remembers the last records of each producer, so that records that are sent again are not appended twice.
 
+mod checkpoint;
 mod sequencer;
 
-use std::{
-    collections::{HashMap, VecDeque},
-    ops::Range,
-};
+use std::collections::{HashMap, VecDeque};
 
+pub(crate) use self::checkpoint::Checkpoint;
+use self::checkpoint::StoredBatch;
 pub use self::sequencer::{LastBatches, Sequencer};
 use crate::{
     Error, Offset, Producer, ProducerLast, Record, Result,
@@ -24,7 +24,7 @@ pub(crate) const BATCHES_MAX: usize = 16;
 pub(crate) const AWAITED_BATCHES_MAX: usize = 1024;
 
 /// A producer's id, padded with zeros, and its length in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Id([u8; Producer::ID_BYTES_MAX], u8);
 
 impl Id {
@@ -32,6 +32,10 @@ impl Id {
         let mut bytes = [0; Producer::ID_BYTES_MAX];
         bytes.get_mut(..id.len())?.copy_from_slice(id);
         Some(Self(bytes, u8::try_from(id.len()).ok()?))
+    }
+
+    fn bytes(&self) -> &[u8] {
+        &self.0[..self.1.into()]
     }
 
     /// Converts an id that a caller passed. Fails if the id is empty or too long.
@@ -54,7 +58,7 @@ pub(crate) struct ProducerBatch {
 }
 
 /// The first and the last sequence in a batch, and the number of records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Sequences {
     first: u64,
     last: u64,
@@ -131,10 +135,10 @@ impl ProducerBatch {
 }
 
 /// A batch that a producer appended, and the offset of its first record.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Appended {
-    sequences: Sequences,
     first: Offset,
+    sequences: Sequences,
 }
 
 impl Appended {
@@ -217,14 +221,14 @@ impl ProducerTable {
         memory::require_lasting(BATCHES_MAX * size_of::<Appended>())
     }
 
-    /// Returns the offsets of each producer's last batch, lowest first.
-    pub(crate) fn last_batches(&self) -> Vec<Range<Offset>> {
-        let ends = self.by_end.iter();
-        let last = ends.filter_map(|&(end, id)| Some(last_to(&self.appended, id, end)?.first..end));
-        // At most 16 KiB, which needs no check if it is allocated at once.
-        let mut batches = Vec::with_capacity(self.appended.len());
-        batches.extend(last);
-        batches
+    /// Returns the offset after the newest batch, or 0.
+    pub(crate) fn end(&self) -> Offset {
+        self.by_end.back().map_or(Offset(0), |&(end, _)| end)
+    }
+
+    fn note_stored(&mut self, &StoredBatch { appended, id }: &StoredBatch) {
+        let sequences = appended.sequences;
+        self.note(&ProducerBatch { id, sequences }, appended.first);
     }
 
     /// Remembers the log's newest batch, which starts at offset `first`.
@@ -240,7 +244,7 @@ impl ProducerTable {
         first: Offset,
     ) {
         let ProducerBatch { id, sequences } = *batch;
-        let new = Appended { sequences, first };
+        let new = Appended { first, sequences };
         let appended = self.appended.entry(id).or_default();
         if let Some(last) = appended.back()
             && last.sequences.last >= sequences.first
@@ -281,20 +285,49 @@ pub(crate) struct TableBuilder {
     producers: ProducerTable,
     /// A batch that is not complete yet: its producer and sequences so far, and its first and last offset.
     begun: Option<(ProducerBatch, Offset, Offset)>,
+    /// The batches of a checkpoint that are not noted yet, oldest first.
+    stored: VecDeque<StoredBatch>,
 }
 
 impl TableBuilder {
-    /// Allocates the memory for noting one more record, which can end two batches.
-    pub(crate) fn reserve(&mut self) -> Result<(), OutOfMemory> {
-        self.producers.reserve(2)
+    /// Creates a builder that merges these batches, which are in order, with those of the records.
+    pub(crate) fn with_stored(batches: Vec<StoredBatch>) -> Self {
+        Self {
+            stored: batches.into(),
+            ..Self::default()
+        }
     }
 
-    pub(crate) fn finish(mut self) -> ProducerTable {
+    pub(crate) fn finish(mut self) -> Result<ProducerTable, OutOfMemory> {
+        self.note_stored_to(Offset(u64::MAX))?;
         self.end_batch();
-        self.producers
+        Ok(self.producers)
     }
 
-    pub(crate) fn note(&mut self, record: &Record) {
+    /// Notes a record, unless it is in a stored batch. That batch also knows its records that were removed.
+    pub(crate) fn note_unless_stored(&mut self, record: &Record) -> Result<(), OutOfMemory> {
+        if record.producer().is_some() {
+            self.note_stored_to(record.offset())?;
+            if record.offset() >= self.producers.end() {
+                // One record can end two batches.
+                self.producers.reserve(2)?;
+                self.note(record);
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes the stored batches that begin at `last` or before.
+    fn note_stored_to(&mut self, last: Offset) -> Result<(), OutOfMemory> {
+        while let Some(batch) = self.stored.pop_front_if(|it| it.appended.first <= last) {
+            self.producers.reserve(2)?;
+            self.end_batch();
+            self.producers.note_stored(&batch);
+        }
+        Ok(())
+    }
+
+    fn note(&mut self, record: &Record) {
         let Some(Producer { id, sequence }) = record.producer() else {
             return;
         };
@@ -336,7 +369,6 @@ mod tests {
     use super::*;
     use crate::{
         AppendOptions, Log, NewRecord, Options,
-        steps::finish,
         storage::{Backend, MemoryBackend},
     };
 
@@ -362,17 +394,12 @@ mod tests {
             assert_eq!(producers.appended.len(), appended.len());
             assert!(producers.by_end.len() <= ENDS_MAX);
         }
-        let batches: Vec<_> = appended
-            .iter()
-            .map(|&(_, n)| Offset(n)..Offset(n + 1))
-            .collect();
-        assert_eq!(producers.last_batches(), batches);
         for (id, n) in appended {
             assert_eq!(producers.last(id), Some(ProducerLast::new(n, Offset(n))));
         }
     }
 
-    /// The ranges from `last_batches` must be sorted, because compaction runs a binary search on them.
+    /// A checkpoint with batches that overlap could not be merged with the records.
     #[test]
     fn what_is_found_of_a_damaged_log_is_in_order() {
         let mut random = proglog_seeds::first() + 1;
@@ -401,6 +428,10 @@ mod tests {
             }
             log.close().unwrap();
             for name in files.list().unwrap() {
+                if name == crate::log::shared::producers::FILE.name {
+                    files.remove(&name).unwrap();
+                    continue;
+                }
                 let mut bytes = files.get(&name).unwrap();
                 for _ in 0..next(4) {
                     let at = next(bytes.len());
@@ -410,8 +441,10 @@ mod tests {
                 files.insert(name, bytes);
             }
             let log = Log::open_on(files, options).unwrap();
-            let batches = finish(log.shared.producers.last_batches()).unwrap();
-            let is_in_order = batches.is_sorted_by(|a, b| a.start < a.end && a.end <= b.start);
+            let mut writer = log.shared.producers.lock_writer().unwrap();
+            let checkpoint = Checkpoint::of(writer.producers().unwrap(), Offset(0)).unwrap();
+            let batches = checkpoint.batches;
+            let is_in_order = batches.is_sorted_by(|a, b| a.end() <= b.appended.first);
             assert!(is_in_order, "{batches:?}");
             found += batches.len();
         }

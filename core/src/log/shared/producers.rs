@@ -1,173 +1,400 @@
-//! Loads the table of producers from the log.
+//! Keeps the table of producers across removals of records and restarts: see `FORMAT.md`, "Producers".
 //!
-//! The table has no file of its own. On first use it is rebuilt from the producer ids and sequences of the records at
-//! the end of the log. After that, appends keep it up to date under the writer's lock.
+//! The table is loaded on first use, from its file and from the records that the file does not cover yet. After that,
+//! appends keep it up to date under the writer's lock. The file follows these rules:
+//!
+//! * It is created before the first record of a producer. So a log without it has nothing to store, and needs no scan.
+//! * It covers every record before that record is removed, and covers only durable records.
+//! * It is corrected when the log has lost records at its end, before their offsets are used again.
 
+mod search;
 mod window;
 
-use std::{ops::Range, sync::Arc};
+use std::{
+    io::{
+        self,
+        ErrorKind::{InvalidData, Unsupported},
+    },
+    sync::Arc,
+};
 
-use self::window::{WINDOW, first_in};
 use super::{
-    producer_table::{ProducerTable, TableBuilder},
+    commit::GroupCommit,
+    directory::Directory,
+    producer_table::{Checkpoint, Id},
     reader::Reader,
+    retries::{Retries, is_transient},
     segments::Segments,
-    writer::{Writer, WriterGuard},
+    subscribers::Postponed,
+    writer::{Writer, WriterGuard, WriterState},
 };
 use crate::{
-    Error, Offset, Result,
+    Error, Offset, ProducerLast, Result,
     error::BoxedError,
-    steps::{finish, pause},
-    storage::Backend,
-    sync::{Mutex, lock},
+    log::files::StateFile,
+    segment::remove_file,
+    steps::finish,
+    storage::{Access, Backend},
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{AtomicBool, Ordering::Relaxed},
+        lock,
+    },
 };
 
-/// The number of bytes that are read at a time while searching the log for producers.
-const READ_BYTES: usize = 256 << 10;
+/// The file's row in the table of a log's files.
+pub(crate) const FILE: StateFile = StateFile {
+    name: "proglog.producers",
+    loses: "the producers of removed records; their retries are appended again",
+    bytes_max: Checkpoint::BYTES_MAX,
+    // A lack of memory proves no damage.
+    is_intact: |contents| !matches!(Checkpoint::decode(contents), Ok(None)),
+    has_spares: |_| true,
+    marks_compression: false,
+    // The copy corrects the file when it reads it.
+    for_copy: |contents, _| contents,
+    repaired: |_, lowest| Checkpoint::empty(lowest).encode(None).unwrap_or_default(),
+};
 
-/// Searches the log for each producer's last records, and gives the result to the writer.
+/// A close leaves up to this many offsets for the next search. A hidden tab opens and closes its log for each append.
+const OFFSETS_LEFT_AT_CLOSE: u64 = if cfg!(target_os = "unknown") { 64 } else { 0 };
+
+/// Loads and stores the table of producers.
 pub(crate) struct Producers<B: Backend> {
-    /// Held by the thread that searches, so that other appends wait for its result.
-    searching: Mutex<()>,
+    /// Held by a thread that searches, so that others wait for its result, and while the file is changed.
+    file: Mutex<FileState>,
+    /// Whether a record with a producer was seen. This matters only for a log without the file, as version 0.8.0 wrote.
+    has_seen_any: AtomicBool,
     reader: Arc<Reader<B>>,
+    commit: Arc<GroupCommit<B>>,
     writer: Arc<Writer<B>>,
     segments: Arc<Segments<B>>,
+    directory: Arc<Directory<B>>,
 }
 
+/// What a writable log knows about its file of producers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FileState {
+    /// The file may exist, and was not compared with the records yet.
+    Unchecked,
+    /// There is no file. Contains whether the last records are known to have no producer.
+    Missing { is_sampled: bool },
+    /// The table can be loaded without the records below this offset.
+    Covers(Offset),
+    /// The log gets no file: it is a stream, whose server stores its producers, or its storage cannot rename files.
+    Unwanted,
+}
+
+/// Proof that the calling thread holds the lock of [`Producers`].
+pub(crate) type FileGuard<'a> = (MutexGuard<'a, FileState>, Postponed);
+
 impl<B: Backend> Producers<B> {
-    pub(crate) fn new(reader: &Arc<Reader<B>>, writer: &Arc<Writer<B>>) -> Self {
+    pub(crate) fn new(reader: &Arc<Reader<B>>, commit: &Arc<GroupCommit<B>>) -> Self {
+        let writer = commit.writer();
         Self {
-            searching: Mutex::default(),
+            file: Mutex::new(FileState::Unchecked),
+            has_seen_any: false.into(),
             reader: Arc::clone(reader),
+            commit: Arc::clone(commit),
             writer: Arc::clone(writer),
             segments: Arc::clone(writer.segments()),
+            directory: Arc::clone(writer.directory()),
         }
     }
 
-    /// Locks the writer. If the last producers are not known yet, finds them in the log first.
+    pub(crate) fn lock(&self) -> FileGuard<'_> {
+        let wakes = Postponed::begin();
+        (lock(&self.file), wakes)
+    }
+
+    /// Corrects the file of a log that is being opened for writing. A failure is left to the calls that need the file.
+    pub(crate) fn recover(&self) -> Result<(), BoxedError> {
+        match self.check_file(&mut self.lock().0) {
+            Err(e) if e.is_would_block() => Err(e),
+            checked => self.unless_harmless(checked),
+        }
+    }
+
+    /// Locks the writer. If the table is not loaded yet, loads it first.
     pub(crate) fn lock_writer(&self) -> Result<WriterGuard<'_, B>, BoxedError> {
         loop {
             let mut writer = self.writer.lock()?;
             if writer.producers().is_some() {
                 return Ok(writer);
             }
-            drop(writer);
             // Do not hold the writer's lock while reading the log. Reading may need that lock to rebuild an index, and
             // other threads can append in the meantime. Threads that append records of a producer wait here instead.
-            let _searching = lock(&self.searching);
-            let mut writer = self.writer.lock()?;
-            if writer.producers().is_some() {
-                return Ok(writer);
-            }
-            let removals = writer.removals();
             drop(writer);
-            let found = finish(self.search())?;
-            self.writer.lock()?.set_producers(found, removals);
+            let _searching = self.lock();
+            finish(self.load())?;
         }
     }
 
     /// Loads the table in steps, between which the log can be used, unless the writer has it already.
     pub(crate) async fn load(&self) -> Result<(), BoxedError> {
-        let removals_if_unknown = || {
-            let mut writer = self.writer.lock()?;
-            Ok::<_, BoxedError>(writer.producers().is_none().then(|| writer.removals()))
-        };
-        if let Some(removals) = removals_if_unknown()? {
-            let found = self.search().await?;
-            let mut writer = self.writer.lock()?;
-            // An append between two steps may have loaded the producers. Do not overwrite that newer state.
-            if writer.producers().is_none() {
-                writer.set_producers(found, removals);
+        let missing = self.writer.lock()?.missing_producers();
+        if let Some((end, removals)) = missing {
+            let found = self.search(end).await?;
+            if found.end() > Offset(0) {
+                self.note_seen();
             }
+            self.writer.lock()?.set_producers(found, removals);
         }
         Ok(())
     }
 
-    /// Returns the offsets of each producer's last batch, lowest first. Searches the log if the producers are not known
-    /// yet.
-    pub(crate) async fn last_batches(&self) -> Result<Vec<Range<Offset>>, BoxedError> {
-        let known = self
-            .writer
-            .lock()?
-            .producers()
-            .map(|found| found.last_batches());
-        match known {
-            Some(last) => Ok(last),
-            None => Ok(self.search().await?.last_batches()),
-        }
-    }
-
-    /// Finds the last producers by reading the end of the log. Damaged records are skipped.
-    pub(crate) async fn search(&self) -> Result<ProducerTable, BoxedError> {
-        let next = self.segments.list().next_offset();
-        let mut found = TableBuilder::default();
-        let mut at = self.window_start(next, WINDOW)?;
-        let mut read_bytes = READ_BYTES;
-        while at < next {
-            pause().await;
-            if self.segments.list().bases().binary_search(&at).is_ok() {
-                // End the batch at a segment boundary. It can be incomplete here if its last records were truncated.
-                found.end_batch();
-            }
-            match self
-                .reader
-                .in_segment(at, |segment| segment.read_batch(at, read_bytes))
-            {
-                Ok(frames) => {
-                    read_bytes = READ_BYTES;
-                    for record in frames {
-                        if let Ok(record) = &record {
-                            if record.offset() != at {
-                                // A batch does not continue after a gap either.
-                                found.end_batch();
-                                at = record.offset();
-                            }
-                            if record.producer().is_some() {
-                                found.reserve()?;
-                            }
-                            found.note(record);
-                        }
-                        at = at.next();
+    /// Returns a producer's last record in a read-only log, whose writer may change the files meanwhile.
+    pub(crate) fn last_in_files(&self, id: Id) -> Result<Option<ProducerLast>, BoxedError> {
+        let mut retries = Retries::default();
+        loop {
+            let list = self.segments.list_owned();
+            match finish(self.search(list.next_offset())) {
+                Err(e) if is_transient(&e) => {
+                    if !self.reader.should_retry(&list, Some(&e), &mut retries)? {
+                        return Err(e);
                     }
                 }
-                Err(e) if e.is_missing() => {
-                    let after = self.segments.after_damage(&e).unwrap_or(next);
-                    at = after.max(at.next());
-                }
-                Err(e) if let Error::Corrupt { position, .. } = *e => {
-                    // Many records in a row may be damaged, so read one at a time until a sound one is found.
-                    read_bytes = 0;
-                    at = self.after_bad_bytes(at, position)?;
-                }
-                Err(e) if let Error::Gap { next, .. } = *e => {
-                    found.end_batch();
-                    at = next;
-                }
-                // The records were truncated in the meantime.
-                Err(e)
-                    if let Error::OffsetOutOfRange { lowest, .. } = *e
-                        && at < lowest =>
-                {
-                    at = lowest
-                }
-                Err(e) if e.is_out_of_range() => break,
-                Err(e) => return Err(e),
+                // The search has missed the records that were removed during it. The new file has them.
+                Ok(_) if self.segments.list().lowest() != list.lowest() && retries.wait() => {}
+                found => return Ok(found?.last(id)),
             }
         }
-        Ok(found.finish())
     }
 
-    /// Returns the first offset after `damaged` that lies outside the damaged region at `bad_position`.
-    fn after_bad_bytes(&self, damaged: Offset, bad_position: u64) -> Result<Offset, BoxedError> {
-        let after = self.reader.in_segment(damaged, |segment| {
-            let is_in_it = |offset| segment.position(offset).is_ok_and(|it| it <= bad_position);
-            let end = segment.next_offset().max(damaged.next());
-            Ok(first_in(damaged.next()..end, |offset| !is_in_it(offset)))
-        });
-        match after {
-            // The record is gone by now. The caller's next read finds out where to continue.
-            Err(e) if !matches!(*e, Error::Io { .. }) => Ok(damaged.next()),
-            after => after,
-        }
+    /// Records that the log has a record with a producer.
+    pub(crate) fn note_seen(&self) {
+        self.has_seen_any.store(true, Relaxed);
     }
+
+    /// Creates or corrects the file, so that records with a producer may be appended. The caller holds no lock.
+    pub(crate) fn prepare_append(&self) -> Result<(), BoxedError> {
+        let (mut file, _wakes) = self.lock();
+        self.check_file(&mut file)?;
+        if self.lacks_file(&mut file) {
+            self.write(&mut file, &Checkpoint::empty(self.commit.durable()))?;
+        }
+        self.writer.lock()?.takes_producers = true;
+        Ok(())
+    }
+
+    /// Makes the table independent of the records below `end`, which are durable and about to be removed. The caller
+    /// holds neither the lead nor the writer's lock. A lack of space does not poison the log.
+    pub(crate) fn store_before_removal(&self, end: Offset) -> Result<(), BoxedError> {
+        let (mut file, _wakes) = self.lock();
+        if !self.is_needed_for_removal(&mut file, end)? {
+            return Ok(());
+        }
+        unless_damaged(self.store(&mut file, end))
+    }
+
+    /// Repeats a [`Producers::store_before_removal`] that has lacked space. Fails only if it poisons the log.
+    pub(crate) fn store_after_removal(&self, end: Offset) -> Result<(), BoxedError> {
+        self.unless_harmless(self.store(&mut self.lock().0, end))
+    }
+
+    /// Like [`Producers::store_before_removal`], but searches the log in steps.
+    pub(crate) async fn store_in_steps(&self, end: Offset) -> Result<(), BoxedError> {
+        if self.is_needed_for_removal(&mut self.lock().0, end)? {
+            unless_damaged(self.load().await)?;
+        }
+        self.store_before_removal(end)
+    }
+
+    /// Stores the table if the search after a crash would otherwise be long. Fails only if it poisons the log.
+    pub(crate) fn store_if_behind(&self) -> Result<(), BoxedError> {
+        let (mut file, _wakes) = self.lock();
+        let FileState::Covers(end) = *file else {
+            return Ok(());
+        };
+        // An append in the sandbox has no time for a search.
+        let needs_search = || {
+            let missing = self.writer.lock_unchecked().missing_producers();
+            missing.is_some_and(|it| end < it.0)
+        };
+        if !self.exceeds_window(end) || cfg!(target_os = "wasi") && needs_search() {
+            return Ok(());
+        }
+        self.unless_harmless(self.store(&mut file, Offset(0)))
+    }
+
+    /// Stores the table, so that the next opening needs no search. Fails only if it poisons the log.
+    pub(crate) fn store_at_close(&self) -> Result<(), BoxedError> {
+        let (mut file, _wakes) = self.lock();
+        self.unless_harmless(self.check_file(&mut file))?;
+        let next = self.writer.lock_unchecked().active().next_offset();
+        let is_due = match *file {
+            FileState::Covers(end) => end.plus(OFFSETS_LEFT_AT_CLOSE) < next,
+            _ => self.has_seen_any.load(Relaxed) && self.lacks_file(&mut file),
+        };
+        // Merely opening a snapshot must not change it.
+        if !is_due || self.directory.is_snapshot() {
+            return Ok(());
+        }
+        self.unless_harmless(self.store(&mut file, next))
+    }
+
+    /// Returns what the file must hold after a truncation that makes `next` the next offset, if that is a change.
+    pub(crate) fn plan_truncation(
+        &self,
+        (file, _): &mut FileGuard<'_>,
+        next: Offset,
+    ) -> Result<Option<Checkpoint>, BoxedError> {
+        if let FileState::Missing { .. } | FileState::Unwanted = **file {
+            return Ok(None);
+        }
+        let mut checkpoint = match self.read() {
+            Ok(Some(checkpoint)) => checkpoint,
+            read => return unless_damaged(read.map(drop)).map(|()| None),
+        };
+        let is_changed = self.correct(&mut checkpoint)? | checkpoint.truncate(next);
+        Ok(is_changed.then_some(checkpoint))
+    }
+
+    /// Carries out that plan, after the records were removed. If a crash comes first, [`Producers::recover`] does it.
+    pub(crate) fn finish_truncation(
+        &self,
+        (file, _): &mut FileGuard<'_>,
+        writer: &mut WriterState<B>,
+        plan: Option<Checkpoint>,
+    ) -> Result<(), BoxedError> {
+        match plan.map_or(Ok(()), |it| self.write(file, &it)) {
+            // Records without a producer contradict the file, so only the others must wait for its correction.
+            Err(e) if e.needs_space() => writer.takes_producers = false,
+            written => written?,
+        }
+        Ok(())
+    }
+
+    /// Removes the file before a reset, which syncs the directory.
+    pub(crate) fn remove(
+        &self,
+        (file, _): &mut FileGuard<'_>,
+        writer: &mut WriterState<B>,
+        backend: &B,
+    ) -> Result<(), BoxedError> {
+        if let FileState::Unchecked | FileState::Covers(_) = **file {
+            remove_file(backend, FILE.name)?;
+        }
+        (**file, writer.takes_producers) = (FileState::Missing { is_sampled: true }, false);
+        self.has_seen_any.store(false, Relaxed);
+        Ok(())
+    }
+
+    fn is_needed_for_removal(&self, file: &mut FileState, end: Offset) -> Result<bool, BoxedError> {
+        self.check_file(file)?;
+        if let FileState::Missing { is_sampled } = file
+            && !*is_sampled
+        {
+            // Failed reads must not keep a log without producers from removing records. The next removal asks again.
+            *is_sampled = self.sample_end().is_ok();
+        }
+        Ok(match *file {
+            FileState::Covers(covered) => covered < end,
+            _ => self.has_seen_any.load(Relaxed) && self.lacks_file(file),
+        })
+    }
+
+    /// Returns whether the log has no file, and may have one.
+    fn lacks_file(&self, file: &mut FileState) -> bool {
+        let is_missing = |file: &FileState| matches!(file, FileState::Missing { .. });
+        let backend = self.directory.backend();
+        if cfg!(not(target_os = "unknown"))
+            && is_missing(file)
+            && backend.open("stream.json", Access::Read).is_ok()
+        {
+            *file = FileState::Unwanted;
+        }
+        is_missing(file)
+    }
+
+    /// Compares an unchecked file with the records, and corrects it if necessary.
+    fn check_file(&self, file: &mut FileState) -> Result<(), BoxedError> {
+        if *file != FileState::Unchecked {
+            return Ok(());
+        }
+        *file = match self.read() {
+            Ok(Some(mut checkpoint)) => match self.correct(&mut checkpoint)? {
+                true => return self.write(file, &checkpoint),
+                false => FileState::Covers(checkpoint.covers()),
+            },
+            Ok(None) => FileState::Missing { is_sampled: false },
+            Err(e) => unless_damaged(Err(e)).map(|()| FileState::Covers(Offset(0)))?,
+        };
+        Ok(())
+    }
+
+    /// Durably stores the whole table, which then covers at least the records below `end`.
+    fn store(&self, file: &mut FileState, end: Offset) -> Result<(), BoxedError> {
+        let checkpoint = loop {
+            finish(self.load())?;
+            let mut writer = self.writer.lock()?;
+            let durable = self.commit.durable();
+            let Some(table) = writer.producers() else {
+                continue;
+            };
+            let checkpoint = Checkpoint::of(table, end.max(durable))?;
+            if checkpoint.end > durable {
+                // On a full disk the sync would poison the log.
+                self.writer.flush_for_removal(&mut writer)?;
+            }
+            break checkpoint;
+        };
+        if checkpoint.end > self.commit.durable() {
+            self.commit.sync_to(checkpoint.end)?;
+        }
+        self.write(file, &checkpoint)
+    }
+
+    /// Durably replaces the file. Only a failed sync of the directory poisons the log.
+    fn write(&self, file: &mut FileState, checkpoint: &Checkpoint) -> Result<(), BoxedError> {
+        // After a failure, the directory may have either file, or none.
+        self.note_seen();
+        *file = FileState::Unchecked;
+        let last = self.record_before(checkpoint.end).ok();
+        let bytes = checkpoint.encode(last.as_ref())?;
+        *file = self.directory.write_retryable(|backend| {
+            self.segments.check_in_place()?;
+            match FILE.replace(backend, &bytes) {
+                Err(e) if e.is_unchanged() && is_of_kind(&e, Unsupported) => {
+                    Ok(FileState::Unwanted)
+                }
+                replaced => replaced.map(|()| FileState::Covers(checkpoint.covers())),
+            }
+        })?;
+        Ok(())
+    }
+
+    /// Returns what the file holds, or `None` if it is missing.
+    fn read(&self) -> Result<Option<Checkpoint>, BoxedError> {
+        let backend = self.directory.backend();
+        let Some(contents) = FILE.read(backend)? else {
+            return Ok(None);
+        };
+        Checkpoint::decode(&contents)?.map(Some).ok_or_else(|| {
+            let advice =
+                "it is damaged; repair the log, which forgets the producers of removed records";
+            let path = format!("{}/{}", backend.name(), FILE.name);
+            Error::io("read", path, io::Error::new(InvalidData, advice)).unchanged()
+        })
+    }
+
+    fn unless_harmless(&self, outcome: Result<(), BoxedError>) -> Result<(), BoxedError> {
+        outcome.or_else(|e| match self.directory.status().is_poisoned() {
+            true => Err(e),
+            false => Ok(()),
+        })
+    }
+}
+
+/// Ignores the error of a damaged file. It stays until a repair, and must not keep records from being removed.
+fn unless_damaged(outcome: Result<(), BoxedError>) -> Result<(), BoxedError> {
+    outcome.or_else(|e| is_damaged(&e).then_some(()).ok_or(e))
+}
+
+fn is_damaged(e: &Error) -> bool {
+    is_of_kind(e, InvalidData)
+}
+
+fn is_of_kind(e: &Error, kind: io::ErrorKind) -> bool {
+    matches!(e, Error::Io { source, .. } if source.kind() == kind)
 }

@@ -73,6 +73,8 @@ impl<B: Backend> Rewriter<B> {
         entry: &Arc<SegmentEntry<B>>,
         should_remove: &mut RecordFilter<'_>,
     ) -> Result<Option<Removed>, BoxedError> {
+        let end = entry.next.unwrap_or(entry.base);
+        self.truncator.producers().store_in_steps(end).await?;
         let _rewriting = self.begin_rewrite(entry.base);
         let backend = &*self.directory.begin_write()?;
         let written = match self.open_to_rewrite(entry) {

@@ -10,6 +10,7 @@ use super::{
     commit::GroupCommit,
     consumers::Consumers,
     directory::Directory,
+    producers::{FileGuard, Producers},
     recover::keep_sealed,
     segments::{SegmentList, Segments},
     status::Status,
@@ -49,6 +50,7 @@ pub(crate) struct Truncator<B: Backend> {
     has_kept_files: bool,
     /// See [`Truncator::take_lowest_replaced`].
     lowest_replaced: AtomicU64,
+    producers: Arc<Producers<B>>,
     commit: Arc<GroupCommit<B>>,
     writer: Arc<Writer<B>>,
     consumers: Arc<Consumers<B>>,
@@ -59,6 +61,7 @@ pub(crate) struct Truncator<B: Backend> {
 
 impl<B: Backend> Truncator<B> {
     pub(crate) fn new(
+        producers: &Arc<Producers<B>>,
         commit: &Arc<GroupCommit<B>>,
         consumers: &Arc<Consumers<B>>,
         has_kept_files: bool,
@@ -68,6 +71,7 @@ impl<B: Backend> Truncator<B> {
             removing: Mutex::default(),
             has_kept_files,
             lowest_replaced: u64::MAX.into(),
+            producers: Arc::clone(producers),
             commit: Arc::clone(commit),
             writer: Arc::clone(writer),
             consumers: Arc::clone(consumers),
@@ -79,6 +83,10 @@ impl<B: Backend> Truncator<B> {
 
     pub(crate) fn commit(&self) -> &Arc<GroupCommit<B>> {
         &self.commit
+    }
+
+    pub(crate) fn producers(&self) -> &Producers<B> {
+        &self.producers
     }
 
     pub(crate) fn consumers(&self) -> &Arc<Consumers<B>> {
@@ -170,8 +178,15 @@ impl<B: Backend> Truncator<B> {
         let count_in =
             |list: &SegmentList<B>| list.bases()[1..].partition_point(|&next| next <= offset);
         let list = self.segments.list_owned();
-        require_unheld(self.directory.backend(), &list.bases()[..count_in(&list)])?;
+        let (count, end) = (count_in(&list), list.bases()[count_in(&list)]);
+        require_unheld(self.directory.backend(), &list.bases()[..count])?;
         drop(list);
+        let stored = (count > 0).then(|| self.producers.store_before_removal(end));
+        let is_stored = match stored {
+            // Removing records is the way to free space, so the producers must wait for it.
+            Some(Err(e)) if e.needs_space() => false,
+            stored => stored.transpose().map(|_| true)?,
+        };
         // The segment that stays must have a durable name before the others lose theirs.
         self.directory.sync()?;
         let mut writer = self.writer.lock()?;
@@ -190,6 +205,9 @@ impl<B: Backend> Truncator<B> {
         let bases = list.bases()[..count].iter().copied();
         self.directory
             .write(|backend| remove_files(backend, bases))?;
+        if !is_stored {
+            self.producers.store_after_removal(end)?;
+        }
         self.remove_kept(&|base| base < lowest.min(offset) || is_emptied)
     }
 
@@ -208,6 +226,7 @@ impl<B: Backend> Truncator<B> {
     ) -> Result<(), BoxedError> {
         self.status.check_writable()?;
         let removing = self.lock();
+        let mut producers = self.producers.lock();
         let leader = self.commit.lead();
         let mut writer = self.writer.lock()?;
         let (next, next_offset) = (offset.next(), writer.active().next_offset());
@@ -228,10 +247,10 @@ impl<B: Backend> Truncator<B> {
         self.writer.flush_for_removal(&mut writer)?;
         leader.seal_all()?;
         drop(list);
-        if let Some(end) = self.cut_at(&removing, &mut writer, next)? {
+        if let Some(end) = self.cut_at(&removing, &mut producers, &mut writer, next)? {
             // Two complete cuts leave a usable log if the space does not become free, because a reader has the files.
-            self.cut_at(&removing, &mut writer, end)?;
-            self.cut_at(&removing, &mut writer, next)?;
+            self.cut_at(&removing, &mut producers, &mut writer, end)?;
+            self.cut_at(&removing, &mut producers, &mut writer, next)?;
         }
         Ok(())
     }
@@ -241,6 +260,7 @@ impl<B: Backend> Truncator<B> {
     fn cut_at(
         &self,
         removing: &RemovalGuard<'_>,
+        producers: &mut FileGuard<'_>,
         writer: &mut WriterState<B>,
         next: Offset,
     ) -> Result<Option<Offset>, BoxedError> {
@@ -276,10 +296,12 @@ impl<B: Backend> Truncator<B> {
             CutSpace::Reserved(copy) => copy,
             CutSpace::AfterCutAt(end) => return Ok(Some(end)),
         };
+        let plan = self.producers.plan_truncation(producers, next)?;
         self.consumers.before_truncation(next)?;
         self.directory.write(|_| {
             self.truncate_to(writer, &list, next, gap, ends_at, copy)?;
-            self.consumers.outbox().renew_source(next)
+            self.consumers.outbox().renew_source(next)?;
+            self.producers.finish_truncation(producers, writer, plan)
         })?;
         self.remove_kept(&|base| base >= next || next == list.lowest())?;
         Ok(None)
@@ -395,6 +417,7 @@ impl<B: Backend> Truncator<B> {
     pub(crate) fn reset(&self) -> Result<(), BoxedError> {
         self.status.check_writable()?;
         let _removing = self.lock();
+        let mut producers = self.producers.lock();
         let leader = self.commit.lead();
         let mut writer = self.writer.lock()?;
         self.writer.flush_for_removal(&mut writer)?;
@@ -403,7 +426,10 @@ impl<B: Backend> Truncator<B> {
         leader.seal_all()?;
         self.directory.end_snapshot()?;
         (self.consumers).before_truncation(self.directory.options().initial_offset)?;
-        (self.directory).write(|backend| self.replace_all_segments(backend, &mut writer))?;
+        self.directory.write(|backend| {
+            (self.producers).remove(&mut producers, &mut writer, backend)?;
+            self.replace_all_segments(backend, &mut writer)
+        })?;
         self.remove_kept(&|_| true)
     }
 

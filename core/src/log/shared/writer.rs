@@ -307,6 +307,10 @@ pub(crate) struct WriterState<B: Backend> {
     unsynced_since: Option<Duration>,
     /// The last records of each producer; `None` until they are needed.
     producers: Option<Box<ProducerTable>>,
+    /// While `producers` is `None`, no record from this offset on has a producer.
+    producers_end: Offset,
+    /// Whether the file of producers is ready for the append of a record with a producer.
+    pub(crate) takes_producers: bool,
     /// How many times records were removed from the end of the log.
     removals: u64,
     /// Whether the log's latest timestamp has yet to be found: see `timestamps.rs`.
@@ -326,6 +330,8 @@ pub(crate) struct WriterState<B: Backend> {
 impl<B: Backend> WriterState<B> {
     pub(crate) fn new(active: Segment<B>) -> Self {
         Self {
+            producers_end: active.next_offset(),
+            takes_producers: false,
             active,
             unsynced_bytes: None,
             unsynced_since: None,
@@ -408,14 +414,15 @@ impl<B: Backend> WriterState<B> {
         self.producers.as_deref_mut()
     }
 
-    pub(crate) fn removals(&self) -> u64 {
-        self.removals
+    /// Unless the producers are known, returns the offset up to which to search for them, and the count of removals.
+    pub(crate) fn missing_producers(&self) -> Option<(Offset, u64)> {
+        (self.producers.is_none()).then_some((self.producers_end, self.removals))
     }
 
-    /// Stores the result of a search for the producers' last records, unless records were removed during the search.
-    /// `removals` is the value of `self.removals` when the search began.
+    /// Stores the result of a search for the producers' last records, unless records were removed during the search, or
+    /// another search was faster. `removals` is the value of `self.removals` when the search began.
     pub(crate) fn set_producers(&mut self, found: ProducerTable, removals: u64) {
-        if self.removals == removals {
+        if self.removals == removals && self.producers.is_none() {
             self.producers = Some(Box::new(found));
         }
     }
@@ -430,7 +437,7 @@ impl<B: Backend> WriterState<B> {
 
     /// Forgets the producers' last records, and invalidates the result of any search for them that is in progress.
     pub(crate) fn forget_producers(&mut self) {
-        self.producers = None;
+        (self.producers, self.producers_end) = (None, self.active.next_offset());
         self.removals += 1;
     }
 

@@ -3,13 +3,17 @@
 use std::fmt;
 
 use crate::{
-    Durability, Error, GapCause, Header, Log, NewRecord, Offset, ProducerLast, Record, Result,
+    AppendOptions, Damaged, Durability, Error, GapCause, Header, Log, NewRecord, Offset,
+    ProducerLast, Record, Result,
     log::shared::{
         outbox::{Receipt, SourceId},
         producer_table::BATCHES_MAX,
     },
     storage::Backend,
 };
+
+/// How far a destination searches back from a source's lost record for an earlier one.
+const SEARCHED_FRAMES_MAX: usize = 1_000_000;
 
 /// A log to which [`Log::ship_to`] can deliver records. For any other service, use [`Log::ship_with`].
 pub trait Destination {
@@ -81,7 +85,11 @@ impl<B: Backend> Destination for Log<B> {
                 "a log cannot be shipped to itself, or to a copy of itself; give another log";
             return Err(Error::InvalidArgument(advice.to_owned()));
         }
-        let mut last = self.producer_last(shipment.source.0)?;
+        let remembered = self.producer_last(shipment.source.0)?;
+        let mut last = self.last_kept(shipment.source, remembered)?;
+        let mut options = AppendOptions::from(Durability::Synced);
+        // The log would refuse the lost records, because it remembers their sequences.
+        options.copied = last != remembered;
         if let Some(after) = shipment.after {
             if !self.has(after)? {
                 return Ok(Delivery::Lost);
@@ -104,11 +112,10 @@ impl<B: Backend> Destination for Log<B> {
             });
             let records = Vec::from_iter(records);
             self.shared.append_queued_async()?;
-            let synced = Durability::Synced.into();
             let appended = match self
                 .shared
                 .appender
-                .begin_append(&records, synced, BATCHES_MAX)
+                .begin_append(&records, options, BATCHES_MAX)
             {
                 Ok(appended) => appended,
                 Err(e) => {
@@ -129,6 +136,15 @@ impl<B: Backend> Destination for Log<B> {
     }
 }
 
+/// Returns whether a read has failed because damage has taken the record for good.
+fn is_lost(e: &Error) -> bool {
+    match e {
+        Error::Corrupt { reason, .. } => *reason != Damaged::Unreadable,
+        Error::Gap { cause, .. } => *cause == GapCause::Lost,
+        _ => false,
+    }
+}
+
 /// Says which records of the outbox an error is about, if they can never be appended.
 fn with_offsets(error: Error, first: Offset, last: Offset) -> Error {
     let offsets = match first == last {
@@ -144,9 +160,43 @@ fn with_offsets(error: Error, first: Offset, last: Offset) -> Error {
 }
 
 impl<B: Backend> Log<B> {
+    /// Returns the last record of a source that the log has, or has removed on purpose. Those that damage has taken
+    /// after it can be shipped again.
+    fn last_kept(
+        &self,
+        source: SourceId,
+        remembered: Option<ProducerLast>,
+    ) -> Result<Option<ProducerLast>> {
+        let Some(last) = remembered else {
+            return Ok(None);
+        };
+        if !self.read(last.offset).is_err_and(|e| is_lost(&e)) {
+            return Ok(Some(last));
+        }
+        let mut end = last.offset;
+        for _ in 0..SEARCHED_FRAMES_MAX {
+            if end <= self.lowest_offset() {
+                break;
+            }
+            end = Offset(end.0 - 1);
+            match self.read(end) {
+                Ok(record) => match record.producer() {
+                    Some(it) if it.id == source.0 => {
+                        return Ok(Some(ProducerLast::new(it.sequence, end)));
+                    }
+                    _ => {}
+                },
+                Err(Error::Gap { first, .. }) => end = first,
+                Err(e) if is_lost(&e) => {}
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(None)
+    }
+
     /// Returns whether the log has the acknowledged record, or has removed it on purpose.
     fn has(&self, Receipt { source, last }: Receipt) -> Result<bool> {
-        let remembered = self.producer_last(source.0)?;
+        let remembered = self.last_kept(source, self.producer_last(source.0)?)?;
         if remembered.is_some_and(|it| it.sequence >= last.sequence) {
             return Ok(true);
         }

@@ -165,7 +165,9 @@ impl Guest {
             self.done(|exports| &exports.truncate_before, (self.handle, 0))?;
         }
         let at = self.offset_arg(offset)?;
-        self.done(|exports| &exports.truncate_before, (self.handle, at))
+        // After a crash, the log first searches its last records for producers.
+        let result = self.long_call(1, |exports| &exports.truncate_before, (self.handle, at))?;
+        self.nothing(result)
     }
 
     pub(crate) fn truncate_after(

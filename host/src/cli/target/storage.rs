@@ -224,17 +224,7 @@ impl Storage {
     }
 
     fn redact_alone(&self, log: &dyn Engine, offset: Offset, keeps_state: bool) -> Result<Copies> {
-        let record = log.read(offset).ok();
-        let last = record.and_then(|it| log.producer_last(it.producer()?.id).ok()?);
         let mut copies = metadata::redact_record(&self.path, log, offset, keeps_state)?;
-        // A server's log needs no warning: `state.json` remembers the producer even after its last record is redacted.
-        if last.is_some_and(|it| it.offset == offset)
-            && !metadata::has_file(&self.path, "state.json")
-        {
-            note(
-                "this was the producer's last record, so the producer may append it again; also remove it at the source",
-            );
-        }
         if self.is_stream()
             && self
                 .stream

@@ -12,7 +12,6 @@ use crate::{
         writer::WriterGuard,
     },
     segment::SegmentFiles,
-    steps::finish,
     storage::Backend,
 };
 
@@ -67,13 +66,22 @@ impl<B: Backend> Appender<B> {
                     return Ok(PendingAppend { offsets, segment });
                 }
             };
+            if batch.is_some() && !writer.takes_producers {
+                drop(writer);
+                self.producers.prepare_append()?;
+                continue;
+            }
             if let (Some(_), Some(producers)) = (&batch, writer.producers()) {
                 producers.reserve(1)?;
             }
             let appended = self.try_append(writer, records, durability)?;
             if let Some((mut writer, offsets, bytes)) = appended {
-                if let (Some(batch), Some(producers)) = (&batch, writer.producers()) {
-                    producers.note_with_limit(batches_max, batch, offsets.start);
+                match (&batch, writer.producers()) {
+                    (Some(batch), Some(producers)) => {
+                        producers.note_with_limit(batches_max, batch, offsets.start);
+                    }
+                    (Some(_), None) => writer.forget_producers(),
+                    (None, _) => {}
                 }
                 return self.leave_pending(writer, offsets, bytes, durability);
             }
@@ -165,7 +173,7 @@ impl<B: Backend> Appender<B> {
     pub(crate) fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>, BoxedError> {
         let id = Id::checked(id)?;
         if self.status.is_read_only() {
-            return Ok(finish(self.producers.search())?.last(id));
+            return self.producers.last_in_files(id);
         }
         let mut writer = self.producers.lock_writer()?;
         let last = writer.producers().and_then(|producers| producers.last(id));

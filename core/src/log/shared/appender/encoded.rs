@@ -58,8 +58,15 @@ impl<B: Backend> Appender<B> {
         let Range { start, end } = offsets;
         let bytes = frames.iter().map(|frame| frame.bytes().len() as u64).sum();
         let _wakes = Postponed::begin();
+        let has_producer =
+            (frames.iter()).any(|it| matches!(it, Frame::Record(it) if it.producer().is_some()));
         let mut writer = loop {
             let mut writer = self.writer.lock()?;
+            if has_producer && !writer.takes_producers {
+                drop(writer);
+                self.producers.prepare_append()?;
+                continue;
+            }
             self.writer.check_age(&mut writer, true);
             if let Some(writer) = self.with_room(writer, end.since(start), bytes)? {
                 break writer;
@@ -73,7 +80,6 @@ impl<B: Backend> Appender<B> {
             });
         }
         writer.active().reserve_entries(end.since(start) + later)?;
-        writer.forget_producers();
         let active = writer.active();
         self.directory.write(|_| {
             for frame in frames {
@@ -85,6 +91,9 @@ impl<B: Backend> Appender<B> {
             }
             Ok(())
         })?;
+        if has_producer {
+            writer.forget_producers();
+        }
         self.wait_for_durability(writer, start..end, bytes, Durability::Buffered)?;
         Ok(())
     }

@@ -71,11 +71,6 @@ impl Sequencer {
         sequencer
     }
 
-    /// Returns the offsets of each producer's last batch, lowest first.
-    pub(crate) fn last_offsets(&self) -> Vec<Range<Offset>> {
-        self.found.producers.last_batches()
-    }
-
     /// Returns the offsets and the frames of a batch for a log that ends at `next` and whose latest timestamp is
     /// `latest_ms`. For a retry, returns the offsets of the first attempt and no frames.
     ///
@@ -147,7 +142,7 @@ mod tests {
         let producers = ends.iter().filter_map(|&(end, id)| {
             last_to(appended, id, end)?;
             let batches = appended[&id].iter().map(numbers).collect();
-            Some((id.0[..id.1.into()].to_vec(), batches))
+            Some((id.bytes().to_vec(), batches))
         });
         LastBatches(producers.collect())
     }

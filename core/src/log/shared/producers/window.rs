@@ -1,4 +1,4 @@
-//! The part at the end of the log that is searched for producers.
+//! The part at the end of the log that is searched for producers, if their file is missing or partial.
 
 use std::ops::Range;
 
@@ -26,6 +26,14 @@ pub(super) const WINDOW: Window = Window {
 };
 
 impl<B: Backend> Producers<B> {
+    /// Returns whether the records from `from` on may fill a window. Reads no file.
+    pub(super) fn exceeds_window(&self, from: Offset) -> bool {
+        let list = self.segments.list();
+        let segments = list.bases().len() - list.bases().partition_point(|&base| base <= from);
+        let bytes = (segments as u64).saturating_mul(self.directory.options().segment_bytes_max);
+        bytes >= WINDOW.bytes || list.next_offset() >= from.plus(WINDOW.frames)
+    }
+
     /// Returns the offset at which the window begins in a log that ends at `next`.
     pub(super) fn window_start(&self, next: Offset, window: Window) -> Result<Offset, BoxedError> {
         let mut retries = Retries::default();

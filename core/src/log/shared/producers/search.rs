@@ -1,0 +1,210 @@
+//! Builds the table of producers from its file and from the records, and finds out where the two disagree.
+
+use super::{
+    Producers, is_damaged,
+    window::{WINDOW, first_in},
+};
+use crate::{
+    Damaged, Error, GapCause, Offset, Record, Result,
+    error::BoxedError,
+    log::shared::producer_table::{Checkpoint, ProducerTable, TableBuilder},
+    steps::pause,
+    storage::Backend,
+};
+
+/// The number of bytes that are read at a time while searching the log for producers.
+const READ_BYTES: usize = 256 << 10;
+/// How many of its last records show whether a log without the file has producers, and their maximum size.
+const SAMPLED_RECORDS_MAX: usize = 64;
+const SAMPLED_BYTES_MAX: usize = 64 << 10;
+
+impl<B: Backend> Producers<B> {
+    /// Builds the table. No record from `end` on has a producer.
+    pub(super) async fn search(&self, end: Offset) -> Result<ProducerTable, BoxedError> {
+        let list = self.segments.list_owned();
+        let (lowest, next) = (list.lowest(), list.next_offset());
+        drop(list);
+        let (mut checkpoint, mut damage) = (Checkpoint::empty(next), None);
+        match self.read() {
+            Ok(None) => {}
+            Ok(Some(stored)) => {
+                checkpoint = stored;
+                self.correct(&mut checkpoint)?;
+            }
+            // A log that still has all its records can do without the file.
+            Err(e) if is_damaged(&e) && lowest == Offset(0) => {
+                (checkpoint.end, damage) = (lowest, Some(e));
+            }
+            Err(e) => return Err(e),
+        }
+        let mut from = checkpoint.end.max(lowest);
+        if checkpoint.is_partial && lowest < from.min(end) {
+            from = from.min(self.window_start(next, WINDOW)?);
+        }
+        let mut found = TableBuilder::with_stored(checkpoint.batches);
+        self.scan(from, end.min(next), &mut found, damage).await?;
+        Ok(found.finish()?)
+    }
+
+    /// Notes the records from `at` on, until it has passed `end`. Skips damaged records, but fails if the disk cannot
+    /// read one. Fails with `if_gap`, if given, at the first gap.
+    async fn scan(
+        &self,
+        mut at: Offset,
+        end: Offset,
+        found: &mut TableBuilder,
+        mut if_gap: Option<BoxedError>,
+    ) -> Result<(), BoxedError> {
+        let mut read_bytes = READ_BYTES;
+        while at < end {
+            pause().await;
+            if self.segments.list().bases().binary_search(&at).is_ok() {
+                // End the batch at a segment boundary. It can be incomplete here if its last records were truncated.
+                found.end_batch();
+            }
+            match self
+                .reader
+                .in_segment(at, |segment| segment.read_batch(at, read_bytes))
+            {
+                Ok(frames) => {
+                    read_bytes = READ_BYTES;
+                    for record in frames {
+                        if let Ok(record) = &record {
+                            if record.offset() != at {
+                                if_gap.take().map_or(Ok(()), Err)?;
+                                // A batch does not continue after a gap either.
+                                found.end_batch();
+                                at = record.offset();
+                            }
+                            found.note_unless_stored(record)?;
+                        }
+                        at = at.next();
+                    }
+                }
+                Err(e) if is_unreadable(&e) => return Err(e),
+                Err(e) if e.is_missing() => {
+                    let after = self.segments.after_damage(&e).unwrap_or(end);
+                    at = after.max(at.next());
+                }
+                Err(e) if let Error::Corrupt { position, .. } = *e => {
+                    // Many records in a row may be damaged, so read one at a time until a sound one is found.
+                    read_bytes = 0;
+                    at = self.after_bad_bytes(at, position)?;
+                }
+                Err(e) if let Error::Gap { next, .. } = *e => {
+                    if_gap.take().map_or(Ok(()), Err)?;
+                    found.end_batch();
+                    at = next;
+                }
+                // The records were truncated in the meantime.
+                Err(e)
+                    if let Error::OffsetOutOfRange { lowest, .. } = *e
+                        && at < lowest =>
+                {
+                    at = lowest
+                }
+                Err(e) if e.is_out_of_range() => break,
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes out of `checkpoint` what the records contradict, and returns whether there was any. That is so if the log
+    /// has lost its end, is a shorter copy, or was changed by a program that ignores the file.
+    pub(super) fn correct(&self, checkpoint: &mut Checkpoint) -> Result<bool, BoxedError> {
+        let list = self.segments.list_owned();
+        if checkpoint.end < list.lowest() {
+            // Any of its producers may have had later records, or the log may have been reset.
+            *checkpoint = Checkpoint::empty(list.next_offset());
+            return Ok(true);
+        }
+        let mut is_changed =
+            !self.may_precede(checkpoint.end, true, &|it| checkpoint.ends_with(it))?;
+        // A truncation removes all later records too, so a batch that is in its place vouches for the earlier ones.
+        while let Some(last) = checkpoint.batches.last()
+            && !self.may_precede(last.end(), false, &|it| last.ends_with(it))?
+        {
+            checkpoint.batches.pop();
+            (checkpoint.is_partial, is_changed) = (true, true);
+        }
+        if is_changed {
+            let last = checkpoint.batches.last();
+            checkpoint.end = last.map_or(Offset(0), |it| it.end()).max(list.lowest());
+        }
+        Ok(is_changed)
+    }
+
+    /// Returns whether the record before `end` is the expected one, or is removed or damaged, and may have been.
+    fn may_precede(
+        &self,
+        end: Offset,
+        may_be_skipped: bool,
+        is_expected: &dyn Fn(&Record) -> bool,
+    ) -> Result<bool, BoxedError> {
+        let list = self.segments.list_owned();
+        if end <= list.lowest() || end > list.next_offset() {
+            return Ok(end <= list.lowest());
+        }
+        match self.record_before(end) {
+            Ok(record) => Ok(is_expected(&record)),
+            Err(e) if let Some(gap) = e.gap() => {
+                Ok(may_be_skipped || gap.cause != GapCause::Skipped)
+            }
+            Err(e) if e.is_corrupt() && !is_unreadable(&e) => Ok(true),
+            // Another thread has removed the segment meanwhile.
+            Err(_) if end <= self.segments.list().lowest() => Ok(true),
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Reads the record before `end`. The caller may hold the writer's lock.
+    pub(super) fn record_before(&self, end: Offset) -> Result<Record, BoxedError> {
+        let list = self.segments.list_owned();
+        (self.segments).read_without_rebuild(&list, Offset(end.0.wrapping_sub(1)))
+    }
+
+    /// Looks for a producer in the last records that the log had when it was opened.
+    pub(super) fn sample_end(&self) -> Result<(), BoxedError> {
+        let Some((mut end, _)) = self.writer.lock()?.missing_producers() else {
+            return Ok(());
+        };
+        let mut bytes = 0;
+        for _ in 0..SAMPLED_RECORDS_MAX {
+            if end <= self.segments.list().lowest() || bytes > SAMPLED_BYTES_MAX {
+                break;
+            }
+            end = match self.record_before(end) {
+                Ok(record) if record.producer().is_some() => {
+                    self.note_seen();
+                    break;
+                }
+                Ok(record) => {
+                    bytes += record.frame().len();
+                    record.offset()
+                }
+                Err(e) => e.gap().ok_or(e)?.first,
+            };
+        }
+        Ok(())
+    }
+
+    /// Returns the first offset after `damaged` that lies outside the damaged region at `bad_position`.
+    fn after_bad_bytes(&self, damaged: Offset, bad_position: u64) -> Result<Offset, BoxedError> {
+        let after = self.reader.in_segment(damaged, |segment| {
+            let is_in_it = |offset| segment.position(offset).is_ok_and(|it| it <= bad_position);
+            let end = segment.next_offset().max(damaged.next());
+            Ok(first_in(damaged.next()..end, |offset| !is_in_it(offset)))
+        });
+        match after {
+            // The record is gone by now. The caller's next read finds out where to continue.
+            Err(e) if !matches!(*e, Error::Io { .. }) => Ok(damaged.next()),
+            after => after,
+        }
+    }
+}
+
+/// Returns whether the disk has failed to read a record. It may succeed later, and the record may have a producer.
+fn is_unreadable(e: &Error) -> bool {
+    matches!(e, Error::Corrupt { reason, .. } if *reason == Damaged::Unreadable)
+}
