@@ -47,7 +47,7 @@ pub(crate) use self::{
     kept::{keep_ranges, may_be_set_aside, remove_kept},
     open::{Opened, Place},
     recovery::GAP_ENTRIES_MAX,
-    rewrite::{RecordFilter, Removed, Rewritten, create_gap_segment},
+    rewrite::{Extent, RecordFilter, Removed, Rewritten, create_gap_segment},
     segment_files::SegmentFiles,
 };
 pub(crate) use drafts::Draft;

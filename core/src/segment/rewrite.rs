@@ -59,6 +59,27 @@ pub(crate) struct Removed {
     pub(crate) was_shared: bool,
 }
 
+/// The offsets that a rewritten segment covers. It may gain or lose only those of gaps.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Extent {
+    /// The gap that replaces the first frame, which it extends to lower offsets.
+    pub(crate) head: Option<Gap>,
+    pub(crate) base: Offset,
+    /// The offset from which a final gap is left out.
+    pub(crate) end: Offset,
+}
+
+impl Extent {
+    /// Returns the extent that leaves a segment as it is.
+    pub(crate) fn of<F: BackendFile>(segment: &SegmentFiles<F>) -> Self {
+        Self {
+            head: None,
+            base: segment.base(),
+            end: Offset(u64::MAX),
+        }
+    }
+}
+
 impl Rewritten {
     pub(super) fn new(base: Offset, is_compressed: bool) -> Self {
         Self {
@@ -94,7 +115,17 @@ impl Rewritten {
         damage: &[Damage],
         goes: &mut RecordFilter<'_>,
     ) -> Result<Self, BoxedError> {
-        let base = segment.base();
+        Self::write_as(backend, segment, Extent::of(segment), damage, goes).await
+    }
+
+    /// Like [`Rewritten::write`], for a segment that gets another extent.
+    pub(crate) async fn write_as<B: Backend>(
+        backend: &B,
+        segment: &SegmentFiles<B::File>,
+        Extent { head, base, end }: Extent,
+        damage: &[Damage],
+        goes: &mut RecordFilter<'_>,
+    ) -> Result<Self, BoxedError> {
         let form = Form {
             is_compressed: segment.compressed().is_some(),
             has_holes: true,
@@ -105,8 +136,9 @@ impl Rewritten {
                 source: Source::at(segment, 0),
                 out: Output::create(backend, &files.names, form)?,
                 base,
-                next: base,
-                gap: None,
+                end,
+                next: segment.base(),
+                gap: head,
                 removed: Removed::default(),
             };
             copy.copy(damage, goes).await?;
@@ -143,6 +175,36 @@ impl Rewritten {
             sync_directory(backend)?;
         }
         Ok(())
+    }
+
+    /// The first of three steps that [install](Rewritten::install) plain files with a higher base. An index without a
+    /// store is ignored.
+    pub(crate) fn install_index<B: Backend>(&self, backend: &B) -> Result<(), BoxedError> {
+        let index = index_name(self.base);
+        super::files::make_way_for_index(backend, &index)?;
+        replace_file(backend, &self.names.1, &index)?;
+        sync_directory(backend)
+    }
+
+    /// The second step gives the old store the new base, in one rename. It is valid there too, because that base is an
+    /// offset of its first frame. The files are then as in the middle of any other rewrite.
+    pub(crate) fn move_store<B: Backend>(
+        &self,
+        backend: &B,
+        old: Offset,
+    ) -> Result<(), BoxedError> {
+        replace_file(backend, &store_name(old), &store_name(self.base))
+    }
+
+    /// The third step replaces the store, and removes the old index.
+    pub(crate) fn finish_move<B: Backend>(
+        &self,
+        backend: &B,
+        old: Offset,
+    ) -> Result<(), BoxedError> {
+        sync_directory(backend)?;
+        replace_file(backend, &self.names.0, &store_name(self.base))?;
+        super::remove_index(backend, old)
     }
 
     /// Removes the new files. Ignores errors: the next open removes leftover files.
@@ -251,7 +313,9 @@ fn in_the_way<B: Backend>(e: BoxedError, backend: &B, name: &str) -> BoxedError 
 struct Copy<'a, F, G: BackendFile> {
     source: Source<'a, F>,
     out: Output<G>,
+    /// The base and the end of the new segment: see [`Extent`].
     base: Offset,
+    end: Offset,
     /// The first offset that is not copied yet.
     next: Offset,
     /// A pending gap that ends at `next`. It is held back so that adjacent gaps can be merged.
@@ -311,6 +375,11 @@ impl<F: BackendFile, G: BackendFile> Copy<'_, F, G> {
         while let Some(stretch) = damage.next_if(|stretch| stretch.position == end) {
             self.give_up(stretch)?;
         }
+        if let Some(gap) = self.gap.take()
+            && gap.first.max(self.base) < self.end
+        {
+            self.gap = Some(Gap::new(gap.first, gap.next().min(self.end), gap.cause));
+        }
         self.write_gap()?;
         if self.next < self.source.segment.next_offset() {
             return Err(self.damaged(Damaged::Missing));
@@ -322,7 +391,7 @@ impl<F: BackendFile, G: BackendFile> Copy<'_, F, G> {
     /// Returns whether the gap frame at `position` is in the right place: the gap begins at the next offset, or is the
     /// first frame and starts before the segment's base.
     fn is_next(&self, gap: &Gap, position: u64) -> bool {
-        let leads = position == 0 && leads(gap, self.base);
+        let leads = position == 0 && leads(gap, self.source.segment.base());
         (gap.first == self.next || leads) && gap.next() <= self.source.segment.next_offset()
     }
 

@@ -12,6 +12,7 @@
 mod check;
 mod consumers;
 mod held;
+mod merging;
 mod outbox;
 mod sabotage;
 mod search;

@@ -81,6 +81,8 @@ pub(crate) struct Disk {
     prepares: Prepares,
     /// Whether the process was killed. Nothing that it does after that reaches the disk.
     dead: Arc<AtomicBool>,
+    /// The number of operations after which the process is killed.
+    last_operation: Arc<std::sync::OnceLock<u64>>,
     seen: Arc<Mutex<Seen>>,
 }
 
@@ -120,6 +122,7 @@ impl Disk {
             bug,
             prepares,
             dead: Arc::default(),
+            last_operation: Arc::default(),
             seen: Arc::default(),
         }
     }
@@ -131,6 +134,7 @@ impl Disk {
             bug: self.bug,
             prepares: self.prepares,
             dead: Arc::default(),
+            last_operation: Arc::default(),
             seen: Arc::new(Mutex::new(self.seen().clone())),
         }
     }
@@ -142,12 +146,18 @@ impl Disk {
         self.dead.store(false, Relaxed);
     }
 
+    /// Kills the process before the operation with this number.
+    pub(crate) fn kill_at(&self, operation: u64) {
+        self.last_operation.get_or_init(|| operation);
+    }
+
     pub(crate) fn is_dead(&self) -> bool {
-        self.dead.load(Relaxed)
+        let is_reached = |&last| self.inner.operations() >= last;
+        self.dead.load(Relaxed) || self.last_operation.get().is_some_and(is_reached)
     }
 
     fn alive(&self) -> io::Result<()> {
-        if self.dead.load(Relaxed) {
+        if self.is_dead() {
             return Err(io::Error::other("killed"));
         }
         Ok(())

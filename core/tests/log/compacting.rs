@@ -263,7 +263,11 @@ fn a_truncation_meanwhile_keeps_what_it_made_the_latest() -> Result<()> {
         let was_there = found.recv().unwrap();
         kept += was_there.iter().filter(|&&offset| offset >= 25).count();
         assert_eq!(there(&log, 0..30), was_there, "{moment}");
-        assert!(!compacted.left_alone.is_empty(), "{moment}");
+        // The last moments are those in which only gaps are left to merge.
+        assert!(
+            !compacted.left_alone.is_empty() || was_there.is_empty(),
+            "{moment}"
+        );
         let left = compacted.left_alone.iter();
         assert!(
             left.into_iter()

@@ -33,6 +33,7 @@ mod large_batches;
 mod leading;
 mod maintenance_faults;
 mod maintenance_limits;
+mod merging;
 mod missing;
 mod newer_format;
 mod not_yet;

@@ -93,13 +93,20 @@ impl Scene {
     }
 }
 
-/// Returns the bases of the stores, and asserts that none is missing between them.
-fn stores(files: &impl Backend) -> Vec<u64> {
+/// Returns the bases of the stores, and asserts that only gaps lie between them.
+fn stores(files: &(impl Backend + Clone)) -> Vec<u64> {
     let names = files.list().unwrap();
     let base = |name: &String| name.strip_suffix(".store")?.parse::<u64>().ok();
     let mut bases = Vec::from_iter(names.iter().filter_map(base));
     bases.sort_unstable();
-    assert!(bases.windows(2).all(|it| it[0] + 1 == it[1]), "{bases:?}");
+    let log = Log::open_read_only_on(files.clone(), options()).unwrap();
+    let is_whole = |it: &[u64]| {
+        it[0] + 1 == it[1]
+            || log
+                .locate(Offset(it[0] + 1))
+                .is_ok_and(|it| it.gap.is_some())
+    };
+    assert!(bases.windows(2).all(is_whole), "{bases:?}");
     bases
 }
 
@@ -151,8 +158,9 @@ fn appends_begin_segments_and_sync_during_upkeep() -> Result<()> {
             options()
         });
         scene.during(upkeep, || append_in_each_way(&scene.log))?;
-        let kept = scene.log.lowest_offset().0..SEGMENTS + 3;
-        assert_eq!(stores(&scene.files), Vec::from_iter(kept));
+        let kept = Vec::from_iter(scene.log.segments().iter().map(|it| it.base.0));
+        assert_eq!(stores(&scene.files), kept);
+        assert_eq!(kept.last(), Some(&(SEGMENTS + 2)));
         assert!(scene.log.verify()?.is_sound());
     }
     Ok(())

@@ -167,7 +167,8 @@ fn requests_are_answered_during_a_compaction(engine: &str) {
         };
         let (first, last) = (directory.join("0.store"), directory.join("24500.store"));
         (0..51).for_each(|_| drop(append(500)));
-        let is_compacted = |store| fs::metadata(store).unwrap().len() < 1000;
+        // An emptied segment is removed, unless it is the first.
+        let is_compacted = |store| !fs::metadata(store).is_ok_and(|it| it.len() >= 1000);
         let is_answered = thread::scope(|scope| {
             let compaction = scope.spawn(|| site.ok(&format!("POST /v1/compact{name}"), ""));
             while !is_compacted(&first) && !compaction.is_finished() {

@@ -1,5 +1,7 @@
 //! Compaction: keeps only the latest record of each key.
 
+mod merge;
+
 use std::{collections::HashMap, hash::BuildHasher, hash::RandomState, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
@@ -121,8 +123,7 @@ pub struct Compacted {
     pub records_removed: u64,
     /// The size of the removed records' frames, in bytes.
     pub bytes_removed: u64,
-    /// The size of the rewritten stores before the compaction, in bytes. Their indexes keep their length, but
-    /// long gaps in them take no disk space.
+    /// The size of the rewritten stores before the compaction, in bytes.
     pub store_bytes_before: u64,
     /// The size of the rewritten stores after the compaction, in bytes.
     pub store_bytes_after: u64,
@@ -204,7 +205,9 @@ impl<B: Backend> Log<B> {
     /// Records without a key stay, and so do all records in the active segment. A [producer](NewRecord::producer)'s
     /// retry of a removed record still gets its former offset.
     ///
-    /// The remaining records keep their offsets. The offsets of removed records become [gaps](crate::Gap).
+    /// The remaining records keep their offsets. The offsets of removed records become [gaps](crate::Gap). Neighbouring
+    /// gaps with the same cause are merged, so a segment without records is removed, and the base of the next one may rise.
+    /// The log's lowest offset stays.
     ///
     /// Sealed segments are rewritten one after the other, the lowest first, each durably before the next. The disk
     /// needs room for a copy of one segment. Appends and reads continue in the meantime. A crash leaves each segment
@@ -261,7 +264,9 @@ impl<B: Backend> Log<B> {
             let mut marks = Marks::of(sealed);
             self.mark_obsolete(compaction, end, &mut marks)
                 .await?;
-            Ok(self.rewrite_marked(marks, &truncations).await?)
+            let compacted = self.rewrite_marked(marks, &truncations).await?;
+            self.merge_gaps().await?;
+            Ok(compacted)
         }
     }
 

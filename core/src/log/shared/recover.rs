@@ -1,6 +1,6 @@
 //! Finds the segments in a directory, and recovers those that were not sealed when the log was stopped.
 
-use std::{collections::BinaryHeap, io, ops::RangeInclusive};
+use std::{collections::BinaryHeap, io};
 
 use super::{
     retries::{Retries, is_transient},
@@ -130,9 +130,13 @@ fn check_unchanged<B: Backend>(
     let now = Listing::now(backend)?;
     let lowest = now.bases.first().copied().unwrap_or(active.next());
     // Compare both listings, because a single one can miss files that are created or removed while it runs.
-    let then = listed.bases.iter().filter(|&&base| base >= lowest);
+    // Segments that are only in the first are harmless: a read that misses one lists the directory again.
     let last = listed.bases.last().copied().unwrap_or(active);
-    if lowest > active || !then.eq(now.bases_to(last)) || opened.active.files().is_removed()? {
+    let was_listed = |base| listed.bases.binary_search(base).is_ok();
+    if lowest > active
+        || !now.bases_to(last).iter().all(was_listed)
+        || opened.active.files().is_removed()?
+    {
         let changed = io::Error::new(
             io::ErrorKind::NotFound,
             "its files changed during every attempt to open them; try again",
@@ -194,7 +198,7 @@ fn open_listed<B: Backend>(
         sync_directory(backend)?;
         // Remove leftovers only now that the store exists. Until then, the index left by an interrupted reset signals
         // to readers that a store will follow.
-        remove_leftovers(backend, names, first..=first)?;
+        remove_leftovers(backend, names, &|base| base == first)?;
         return Ok(OpenedLog {
             sealed,
             active,
@@ -218,8 +222,8 @@ fn open_listed<B: Backend>(
     if writable {
         let active = opened.segment.base();
         rebuild_rewritten_indexes(backend, names, &sealed, active, options)?;
-        let lowest = sealed.first().copied().unwrap_or(active);
-        remove_leftovers(backend, names, lowest..=active)?;
+        let is_held = |base| may_have_had_store(backend, &sealed, active, base, options);
+        remove_leftovers(backend, names, &is_held)?;
         let may_be_replaced = || match Segment::unshare(backend, active) {
             // The files need no change, so on a full disk they can stay shared.
             Err(e) if e.needs_space() => Ok(true),
@@ -414,18 +418,41 @@ fn first_unsealed<B: Backend>(
     Ok(if plausible { first } else { sealed.len() })
 }
 
+/// Returns whether the index at `base` has a store, or may show that one is lost. It does not if it lies outside the
+/// log, or between two segments that leave no offset out, as after an interrupted merge of gaps.
+fn may_have_had_store<B: Backend>(
+    backend: &B,
+    sealed: &[Offset],
+    active: Offset,
+    base: Offset,
+    options: &Options,
+) -> bool {
+    let after = match sealed.binary_search(&base) {
+        Ok(_) => return true,
+        Err(after @ 1..) if base < active => after,
+        Err(_) => return base == active,
+    };
+    let next = sealed.get(after).copied().unwrap_or(active);
+    let has_hole = || {
+        let place = Place::Sealed { next };
+        let before = Segment::recover(backend, sealed[after - 1], place, false, options)?;
+        let first = Segment::gap_before(backend, next)?.unwrap_or(next);
+        Ok::<_, BoxedError>(before.segment.next_offset() < first)
+    };
+    has_hole().unwrap_or(true)
+}
+
 /// Removes files that an interrupted operation left behind: indexes of removed segments, unfinished copies from a
-/// truncation, unfinished files from rewriting a segment, and waste. `held` is the range of the log's base
-/// offsets.
+/// truncation, unfinished files from rewriting a segment, and waste. `is_held` says whether the index at a base stays.
 fn remove_leftovers<B: Backend>(
     backend: &B,
     names: &[String],
-    held: RangeInclusive<Offset>,
+    is_held: &dyn Fn(Offset) -> bool,
 ) -> Result<(), BoxedError> {
     let mut removed = false;
     for name in names {
         let is_copy = cut_name(name).is_some() || name == FORMAT_COPY || is_cursor_copy(name);
-        if index_base(name).is_some_and(|base| !held.contains(&base))
+        if index_base(name).is_some_and(|base| !is_held(base))
             && is_own_index(backend, name).unwrap_or(false)
             || is_copy
             || rewritten_to(name).is_some()

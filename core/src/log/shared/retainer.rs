@@ -269,7 +269,7 @@ impl<B: Backend> Retainer<B> {
         self.leaving_bytes.store(known_bytes.sum(), SeqCst);
         // The list keeps the active segment's files open, and they may be removed too.
         drop(list);
-        let removed = self.truncator.remove_segments_before(removing, from);
+        let removed = self.truncator.remove_records_before(removing, from);
         self.leaving_bytes.store(0, SeqCst);
         removed
     }
@@ -292,7 +292,13 @@ impl<B: Backend> Retainer<B> {
         retention: &Retention,
         now_ms: Option<u64>,
     ) -> Result<Offset, BoxedError> {
-        self.first_kept(list, retention, Removable::Any, now_ms, usize::MAX)
+        let base = self.first_kept(list, retention, Removable::Any, now_ms, usize::MAX)?;
+        // The gap that the segment begins with stays: see `Truncator::remove_records_before`.
+        let entry = list
+            .entry_of(base)
+            .filter(|it| it.base == base && base > list.lowest());
+        let gap = entry.and_then(|it| self.segments.open(it).ok()?.leading_gap().ok()?);
+        Ok(gap.map_or(base, |it| it.first.max(list.lowest())))
     }
 
     /// Returns the first offset to keep: the base of a segment, or the log's next offset. At most `count_max` segments

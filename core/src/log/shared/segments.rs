@@ -136,6 +136,16 @@ impl<B: Backend> Segments<B> {
         list: &SegmentList<B>,
         offset: Offset,
     ) -> Result<Record, BoxedError> {
+        match self.read_in(list, offset) {
+            // A compaction may have merged the segment since the caller took the list.
+            Err(e) if e.is_not_found() && !std::ptr::eq(list, &**self.list()) => {
+                self.read_without_rebuild(&self.list_owned(), offset)
+            }
+            found => found,
+        }
+    }
+
+    fn read_in(&self, list: &SegmentList<B>, offset: Offset) -> Result<Record, BoxedError> {
         let entry = list.entry_of(offset);
         let entry = entry.ok_or_else(|| list.out_of_range(offset, list.next_offset()))?;
         let segment = self.open(entry)?;
@@ -359,6 +369,16 @@ impl<B: Backend> Segments<B> {
             if entry.files().is_some() {
                 forget(&mut removal.opened, entry);
             }
+            entry.close_files();
+        }
+    }
+
+    /// Closes a segment of `old` and the one before it, after [`SegmentList::with_base`] has replaced their entries.
+    pub(crate) fn close_with_previous(&self, old: &SegmentList<B>, entry: &SegmentEntry<B>) {
+        let mut removal = self.begin_removal();
+        let at = old.bases().partition_point(|&base| base < entry.base);
+        for entry in &old.entries()[at - 1..=at] {
+            forget(&mut removal.opened, entry);
             entry.close_files();
         }
     }

@@ -81,7 +81,7 @@ fn either_engine_compacts_to_the_same_bytes() {
         log.close().unwrap();
         directory
     });
-    assert!(files(wasm.path()).len() > 10);
+    assert!(files(wasm.path()).len() > 4);
     assert_eq!(files(wasm.path()), files(native.path()));
 }
 

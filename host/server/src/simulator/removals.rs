@@ -156,17 +156,6 @@ impl Simulation {
             self.update(name, |log| {
                 if log.settings.compacts && !log.is_deleted && !log.has_damaged_config {
                     log.compact();
-                    let is_gone = |it: &&Slot| {
-                        matches!(it.condition, Condition::Removed | Condition::Obsolete)
-                    };
-                    // The server may remove leading empty segments, but keeps 32, which span at least 32 offsets.
-                    let empty = log
-                        .slots
-                        .iter()
-                        .skip(log.lowest)
-                        .take_while(is_gone)
-                        .count();
-                    log.removable = log.removable.max(log.lowest + empty.saturating_sub(32));
                 }
             });
         }

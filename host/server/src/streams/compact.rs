@@ -4,22 +4,17 @@
 
 use std::time::Duration;
 
-use proglog::{
-    Offset,
-    maintain::{Compacted, Compaction},
-};
+use proglog::maintain::{Compacted, Compaction};
 use proglog_engine::joined::lost_race;
 
 use super::{Stream, policy::FOR_EVER_MS};
 use crate::{
-    Engine, Outcome, Result, ServerError,
-    log::{Change, Cursor, intact::past_gaps, rewritable},
+    Outcome, ServerError,
+    log::{Change, Cursor, rewritable},
     metadata::summary,
     storage::home::until_won,
 };
 
-/// How many empty segments are kept at a stream's start, so that a lagging reader's offset stays valid.
-const EMPTY_SEGMENTS_KEPT: usize = 32;
 /// The memory limit for the keys of an automatic compaction. Only one runs at a time.
 const MEMORY_BYTES: u64 = 32 << 20;
 
@@ -85,24 +80,6 @@ impl Stream {
             .tombstones_kept(Duration::from_secs(seconds))
             .now_ms(self.settings.clock.now_ms());
         self.compact(&compaction, None)?;
-        let alone = log.pause_maintenance();
-        let first_kept = log.inspect(|engine, bounds| {
-            let summary = bounds.summary.and_then(|it| it.offset);
-            Ok(first_kept(engine, summary.unwrap_or(bounds.next))?)
-        })?;
-        if let Some(offset) = first_kept {
-            let remove = |engine: &dyn Engine| engine.truncate_before(offset);
-            log.mutate_alone(&alone, Change::RemoveBefore(offset), remove)?;
-        }
         Ok(())
     }
-}
-
-/// Returns the offset below which surplus empty segments can be removed. Considers only segments below `end`.
-fn first_kept(engine: &dyn Engine, end: Offset) -> Result<Option<Offset>> {
-    let segments = engine.segments()?;
-    let first = past_gaps(engine, engine.lowest_offset()?);
-    let empty = segments.partition_point(|it| it.next <= first.min(end));
-    let removed = empty.saturating_sub(EMPTY_SEGMENTS_KEPT);
-    Ok((removed > 0).then(|| segments[removed].base))
 }

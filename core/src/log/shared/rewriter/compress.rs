@@ -75,6 +75,11 @@ impl<B: Backend> Compressor<'_, B> {
         Ok(())
     }
 
+    /// Makes a segment wait again, because it has a new entry in the list.
+    pub(crate) fn add(&mut self, base: Offset) {
+        self.progress.backlog.add(base);
+    }
+
     /// Makes segments wait again that a snapshot has shared, or whose compression has failed.
     pub(crate) fn retry(&mut self) {
         self.progress.backlog.retry();
@@ -149,7 +154,7 @@ impl<B: Backend> Compressor<'_, B> {
 }
 
 /// Keeps a segment from being compressed while it is rewritten.
-pub(super) struct Rewriting<'a, B: Backend>(&'a Rewriter<B>);
+pub(crate) struct Rewriting<'a, B: Backend>(&'a Rewriter<B>);
 
 impl<B: Backend> Drop for Rewriting<'_, B> {
     fn drop(&mut self) {
@@ -209,7 +214,7 @@ impl<B: Backend> Rewriter<B> {
 
     /// Discards an unfinished compression, whose copy may have the records that are to be removed, or take the space
     /// for the rewrite. The caller holds the rewriter's lock.
-    pub(super) fn begin_rewrite(&self, base: Offset) -> Rewriting<'_, B> {
+    pub(crate) fn begin_rewrite(&self, base: Offset) -> Rewriting<'_, B> {
         let mut compressor = self.compressor();
         compressor.cancel();
         compressor.progress.rewritten = Some(base);

@@ -98,6 +98,24 @@ impl<B: Backend> SegmentList<B> {
         Self::of(Slots::new(), entries)
     }
 
+    /// Returns a copy of the list in which `entry` has another `base`, or is missing. See [`SegmentList::has_after_first`].
+    pub(crate) fn with_base(
+        &self,
+        entry: &SegmentEntry<B>,
+        base: Option<Offset>,
+    ) -> Result<Self, BoxedError> {
+        self.require_memory_to_copy()?;
+        let at = self.bases().partition_point(|&other| other < entry.base);
+        let (previous, next) = (self.bases()[at - 1], self.bases()[at + 1]);
+        let changed = [
+            Some(SegmentEntry::sealed(previous, base.unwrap_or(next))),
+            base.map(|base| SegmentEntry::sealed(base, next)),
+        ];
+        let mut entries = self.entries().to_vec();
+        entries.splice(at - 1..=at, changed.into_iter().flatten());
+        Self::of(Slots::new(), entries)
+    }
+
     /// Returns a copy of the list without the first `count` segments. On average, its time depends only on `count`.
     pub(crate) fn without_first(&self, count: usize) -> Self {
         let mut slots = self.slots.sealed_from(count);
@@ -173,6 +191,11 @@ impl<B: Backend> SegmentList<B> {
     pub(crate) fn has(&self, entry: &Arc<SegmentEntry<B>>) -> bool {
         self.entry_of(entry.base)
             .is_some_and(|found| Arc::ptr_eq(found, entry))
+    }
+
+    /// Returns whether the list contains `entry`, and a segment before it. Only then may its base change.
+    pub(crate) fn has_after_first(&self, entry: &Arc<SegmentEntry<B>>) -> bool {
+        self.has(entry) && entry.base > self.lowest()
     }
 
     /// Ends the log at `next` until a truncation has published its new list.

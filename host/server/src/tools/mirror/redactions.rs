@@ -64,8 +64,13 @@ impl Pair {
         let listed = state.and_then(|it| serde_json::from_slice::<StoredRedactions>(&it.1).ok());
         let mut ranges = listed.map(|it| Vec::from(it.redacted)).unwrap_or_default();
         let (source, sealed) = (self.source.get()?, self.sealed()?);
-        for segment in sealed.iter().filter(|it| !self.is_searched(it)) {
-            let first = segment.base.max(lowest).max(source.lowest_offset()?);
+        // A segment may begin with a gap that begins before its base.
+        let firsts = [lowest].into_iter().chain(sealed.iter().map(|it| it.next));
+        for (segment, first) in (sealed.iter().zip(firsts)).filter(|it| !self.is_searched(it.0)) {
+            let first = first
+                .min(segment.base)
+                .max(lowest)
+                .max(source.lowest_offset()?);
             ranges.extend(find_redacted(source, first..segment.next.min(end))?);
         }
         let offsets = ranges
