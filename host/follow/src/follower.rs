@@ -387,10 +387,14 @@ impl<'a> Follower<'a> {
             } = &mut self.files[at];
             let file = file.producer_of_mut(&batch);
             // After a conflict, ask the log for the producer's last sequence: `load` misses it if its record was
-            // removed.
+            // removed or lost.
+            let is_gone = |offset| {
+                let read = to.log.read(offset);
+                read.is_err_and(|it| matches!(it.kind(), ErrorKind::Gap | ErrorKind::Corrupt))
+            };
             let last = (*conflicts > 0).then(|| to.log.producer_last(file.id.as_bytes()));
             let batch = match last.transpose()?.flatten() {
-                Some(last) if last.offset < to.log.lowest_offset()? => {
+                Some(last) if last.offset < to.log.lowest_offset()? || is_gone(last.offset) => {
                     file.continue_after(last, batch)
                 }
                 _ => Some(batch),
