@@ -10,8 +10,6 @@ pub const STORE_SUFFIX: &str = ".store";
 pub const INDEX_SUFFIX: &str = ".index";
 /// The file that marks a log with compressed segments, or with a newer format, which this version refuses.
 pub const FORMAT_FILE: &str = "proglog.format";
-/// The temporary name of the [`FORMAT_FILE`].
-pub(crate) const FORMAT_COPY: &str = "proglog.format.cut";
 /// The content of the [`FORMAT_FILE`] of a log that may have compressed segments.
 pub const COMPRESSED_FORMAT: &[u8] = b"compressed segments\n";
 /// The file with the cursors of the named consumers.
@@ -102,11 +100,6 @@ pub(crate) const CUT_SUFFIX: &str = ".cut";
 /// If `name` is the temporary copy (`*.cut`) made by a truncation, returns the name of the original file.
 pub(crate) fn cut_name(name: &str) -> Option<&str> {
     segment_file_before(name, CUT_SUFFIX)
-}
-
-/// Returns whether `name` is the temporary copy of one of the [`CURSOR_FILES`].
-pub(crate) fn is_cursor_copy(name: &str) -> bool {
-    (name.strip_suffix(CUT_SUFFIX)).is_some_and(|it| CURSOR_FILES.contains(&it))
 }
 
 /// Whether the storage may have Windows' rules. A browser's never has, so its module can leave out the code.

@@ -17,7 +17,7 @@ export const LONG_RUST = [
   [/^proglog_server::simulator::(the_server_follows|joined::(joined_servers_follow|a_follower_of_changes_ends)|checks::a_refused_record)/, { SIMULATOR_STEPS: 200_000 }],
   [/^crash::(.*seeded_|workloads_)/, { CRASH_ROUNDS: 2 }],
   [/^failing_disk::/, { FAILING_DISK_ROUNDS: 25 }],
-  [/^log::/, { REST_ROUNDS: 8000 }],
+  [/^log::/, { REST_ROUNDS: 8000, BURST_ROUNDS: 5000 }],
   [/^restores::/, { RESTORE_ROUNDS: 3000, RESTORE_FAULT_ROUNDS: 10 }],
   [/^races::/, { RACES_SECONDS: 5 }],
   [/^opfs::/, {}],

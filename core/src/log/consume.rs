@@ -103,6 +103,7 @@ impl<B: Backend> Log<B> {
     }
 
     /// Durably removes a consumer, so that the log no longer keeps records for it. Returns whether it existed.
+    /// If the consumers' file is damaged, the name `proglog.consumers` stands for those whose cursors are lost.
     ///
     /// # Errors
     ///

@@ -183,6 +183,16 @@ impl StateFile {
         sync_directory(backend)
     }
 
+    /// Durably replaces or removes the file if it needs a repair, and returns whether it did.
+    fn repair(&self, backend: &impl Backend, bases: &[Offset]) -> Result<bool, BoxedError> {
+        match self.plan_repair(backend, bases)?.as_deref() {
+            None => return Ok(false),
+            Some([]) => remove_file(backend, self.name).and_then(|()| sync_directory(backend))?,
+            Some(contents) => self.replace(backend, contents)?,
+        }
+        Ok(true)
+    }
+
     /// Returns what a repair puts in the file's place, or `None` if it needs none. `bases` are those of the log's segments.
     fn plan_repair(
         &self,
@@ -232,14 +242,17 @@ pub(crate) fn repair_files(
     let mut repaired = Vec::new();
     manifest::accept_losses(backend, bases)?;
     for file in STATE_FILES {
-        match file.plan_repair(backend, bases)?.as_deref() {
-            None => continue,
-            Some([]) => remove_file(backend, file.name).and_then(|()| sync_directory(backend))?,
-            Some(contents) => file.replace(backend, contents)?,
+        if file.repair(backend, bases)? {
+            repaired.push(file.name.into());
         }
-        repaired.push(file.name.into());
     }
     Ok(repaired)
+}
+
+/// Repairs one state file whose contents do not depend on the segments.
+pub(crate) fn repair_file(backend: &impl Backend, name: &str) -> Result<(), BoxedError> {
+    let mut named = STATE_FILES.iter().filter(|it| it.name == name);
+    named.try_for_each(|it| it.repair(backend, &[]).map(drop))
 }
 
 /// Returns up to `bytes_max` bytes of a file, or `None` if it is missing. Fails if any of them cannot be read.

@@ -37,7 +37,8 @@ impl Log<FsBackend> {
     ///
     /// [`Error::Locked`] if another writer has the directory open, [`Error::InvalidArgument`] for invalid options,
     /// [`Error::Io`], also if the log has a [newer format](crate::format::FORMAT_FILE). A damaged record does not keep
-    /// the log from opening: only reading that record returns an error.
+    /// the log from opening: only reading that record returns an error. But opening fails if the disk cannot read
+    /// the end of the log or the consumers' cursors. Try again, or [repair](Log::repair) the log if the error stays.
     ///
     /// Under WASI, which has no locks, always [`Error::InvalidArgument`]: see [`FsBackend::open_locked_by_host`].
     pub fn open(directory: impl AsRef<Path>, options: Options) -> Result<Self> {

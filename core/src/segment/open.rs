@@ -19,7 +19,7 @@ use super::{
     rewrite::copy_store,
 };
 use crate::{
-    Damaged, Error, Offset, Options, Record,
+    Error, Offset, Options, Record,
     error::BoxedError,
     file_names::{index_name, store_name},
     format::{ENTRY_BYTES, FRAME_BYTES_MIN, Framed, LENGTH_BYTES, RECORD_BYTES_LIMIT},
@@ -331,7 +331,7 @@ impl<B: Backend> Segment<B> {
         let keeps_store_open = !writable;
         // Never shorten the index of a sealed segment: its length shows that the segment was sealed. Nor replace its
         // entries of records that the disk may deliver later.
-        let is_readable = (scanned.damage.iter()).all(|it| it.reason != Damaged::Unreadable);
+        let is_readable = !scanned.has_unreadable();
         let writable = match (place, &index) {
             (Place::Sealed { .. }, Some(index)) => {
                 writable && is_readable && index.file_bytes()? <= Some(scanned.entries.len() as u64)
@@ -743,7 +743,9 @@ impl<B: Backend> Segment<B> {
 
     /// Reopens the active segment, and rebuilds its index by scanning the store. The index file changes only when the
     /// new index is flushed. Append only to the returned segment afterwards, never to `self`.
-    pub(crate) fn verify_index(&mut self, backend: &B) -> Result<Self, BoxedError> {
+    ///
+    /// Returns `None` if the scan cannot read all records, because their present entries may be right.
+    pub(crate) fn verify_index(&mut self, backend: &B) -> Result<Option<Self>, BoxedError> {
         self.flush_buffer()?;
         // Stop preallocating through `self`, or the worker could zero the frames that the reopened segment appends.
         self.files.stop_preallocation();
@@ -762,6 +764,10 @@ impl<B: Backend> Segment<B> {
             self.options.index_entries_max(),
             Scanned::at_start(base),
         )?;
+        if scanned.has_unreadable() {
+            self.files.settle_for_bad_sector();
+            return Ok(None);
+        }
         let synced = bytes_in_memory(self.files.index.written_entries());
         let synced = &scanned.entries[..synced.min(scanned.entries.len())];
         Self::replace_unreadable_index(backend, base, &mut index, synced, &self.options)?;
@@ -779,7 +785,7 @@ impl<B: Backend> Segment<B> {
         verified.pad_index_to(self.next).map_err(Error::from)?;
         verified.next = self.next;
         verified.advance_timestamp(self.timestamp_ms_min);
-        Ok(verified)
+        Ok(Some(verified))
     }
 
     /// Pads the index up to offset `next`, for records that a rescan did not find. Reads then report them as missing.

@@ -91,7 +91,7 @@ impl Scanned {
         }
     }
 
-    /// Returns whether more records may be appended to the segment. The answer is `false` in three cases:
+    /// Returns whether more records may be appended to the segment. The answer is `false` in four cases:
     ///
     /// * The segment ends in damage, which must stay. After a crash, a torn append could not be distinguished from this
     ///   damage.
@@ -99,9 +99,16 @@ impl Scanned {
     ///   that batch too.
     /// * The segment has only a gap that begins before its base. Its index must stay as it is, because it confirms the
     ///   gap.
+    /// * Some records could not be read. If the disk delivers them later, the index must be rebuilt, which is always
+    ///   possible only in a sealed segment.
     pub(crate) fn takes_appends(&self) -> bool {
         let is_of_gap = self.led_to > 0 && self.led_to == self.end;
-        !self.ends_in_damage() && !self.ends_in_batch && !is_of_gap
+        !self.ends_in_damage() && !self.ends_in_batch && !is_of_gap && !self.has_unreadable()
+    }
+
+    /// Returns whether some records count as damaged only because the disk has not delivered them.
+    pub(crate) fn has_unreadable(&self) -> bool {
+        (self.damage.iter()).any(|it| it.reason == Damaged::Unreadable)
     }
 
     fn ends_in_damage(&self) -> bool {

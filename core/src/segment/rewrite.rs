@@ -166,7 +166,7 @@ impl Rewritten {
             if *to == store {
                 // Ask as late as possible, because a snapshot can link the store at any time.
                 let is_shared = backend.open(to, Access::Read).and_then(|it| it.is_shared());
-                self.removed.was_shared = is_shared.unwrap_or(false);
+                self.removed.was_shared = is_shared.unwrap_or(true);
             }
             match replace_file(backend, from, to) {
                 Err(e) if !is_first => return Err(Error::from(e).into()),

@@ -134,6 +134,13 @@ impl<F: BackendFile> SegmentFiles<F> {
         self.index_verified.load(Relaxed)
     }
 
+    /// Lets the index count as verified while a bad sector explains the failed reads, so that they cause no more scans.
+    pub(super) fn settle_for_bad_sector(&self) {
+        if self.store.has_unreadable(0..u64::MAX) && !self.store.is_readable_again(0) {
+            self.index_verified.store(true, Relaxed);
+        }
+    }
+
     #[inline]
     pub(crate) fn read(&self, offset: Offset) -> Result<Record, BoxedError> {
         let next = self.next_offset();
@@ -281,6 +288,9 @@ impl<F: BackendFile> SegmentFiles<F> {
     /// Returns the gap that the segment begins with, if this gap begins before the segment's base.
     pub(crate) fn leading_gap(&self) -> Result<Option<Gap>, BoxedError> {
         let gap = leading_gap(&self.store, self.base)?;
+        if gap.is_none() && self.store.has_unreadable(0..1) {
+            return Err(self.corrupt(self.base, 0, Damaged::Unreadable));
+        }
         Ok(gap.map(|(gap, _)| gap))
     }
 

@@ -13,7 +13,7 @@ use self::cache::Cache;
 use super::{
     Access, Backend, BackendFile, if_exists,
     replace::open_current,
-    unreadable::{STAND_IN, read_around, unreadable},
+    unreadable::{STAND_IN, is_bad_sector, read_around, unreadable},
 };
 use crate::{
     Damaged, Error, Offset, Result,
@@ -226,7 +226,14 @@ impl<F: BackendFile> Compressed<F> {
         let memory_bytes = MEMORY_PER_BYTE * bytes + length(from.stored..to.stored);
         self.cache.get(number, memory_bytes, &|| {
             let mut is_readable = true;
-            let stored = read(&self.file, from.stored..to.stored, &mut is_readable)?;
+            let stored = match read(&self.file, from.stored..to.stored, &mut is_readable) {
+                // Even the file's length is unreadable.
+                Err(e) if is_bad_sector(&e) => {
+                    is_readable = false;
+                    Vec::new()
+                }
+                stored => stored?,
+            };
             let plain = block::decode(&stored, bytes);
             let is_damaged = plain.is_none();
             if is_damaged {

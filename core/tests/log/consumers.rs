@@ -404,6 +404,12 @@ fn an_emptied_zeroed_or_shortened_file_is_damaged_until_a_repair() -> Result<()>
         assert_eq!(log.verify()?.damaged_files, [FILE], "{case}");
         log.close()?;
 
+        // JavaScript has no repair.
+        let log = Log::open_on(disk.killed(), queue())?;
+        assert!(log.remove_consumer(FILE)? && log.verify()?.is_sound());
+        assert_eq!(log.consumers()?.len(), kept, "{case}");
+        log.consumer("new")?;
+
         assert_eq!(Log::plan_repair_on(disk.clone(), queue())?.files, [FILE]);
         assert_eq!(Log::repair_on(disk.clone(), queue())?.files, [FILE]);
         let log = Log::open_on(disk, queue())?;

@@ -2,6 +2,8 @@
 //! while the log is open.
 
 #[cfg(unix)]
+mod bursts;
+
 use std::{fs, path::Path};
 
 use proglog::{

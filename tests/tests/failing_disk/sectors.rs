@@ -137,8 +137,8 @@ impl WrittenLog {
         Self { pages, bad_pages }
     }
 
-    /// Makes a page unreadable, and checks that other records stay readable, the damage is reported, and appends work.
-    /// The page's records must return if it becomes readable again, and a repair must discard no others.
+    /// Makes a page unreadable, and checks that other records stay readable, the damage is reported, and appends work
+    /// unless it is the last page. The page's records must return if it becomes readable again, and a repair must discard no others.
     fn with_bad(&self, bad: &BadPage, machine: &mut Machine, native: bool) -> Result<(), String> {
         machine.start_with(self.pages.clone());
         machine.disk.damage(bad.number);
@@ -149,11 +149,18 @@ impl WrittenLog {
         if damaged != bad.lost {
             return Err(format!("a verification reports {damaged:?}"));
         }
-        let seen = process.perform(&open(machine, native, true))?;
-        check("opened to write", &seen, &bad.lost)?;
-        let (numbers, synced) = (vec![RECORDS], true);
-        process.perform(&Task::Append { numbers, synced })?;
-        process.perform(&Task::Close)?;
+        let opened = process.perform(&open(machine, native, true));
+        if bad.lost.contains(&(RECORDS - 1)) {
+            // The last page may hold further records, whose offsets an append would use again.
+            if !opened.is_err_and(|e| e.contains("unknown where its records end")) {
+                return Err("a writer is not refused".to_owned());
+            }
+        } else {
+            check("opened to write", &opened?, &bad.lost)?;
+            let (numbers, synced) = (vec![RECORDS], true);
+            process.perform(&Task::Append { numbers, synced })?;
+            process.perform(&Task::Close)?;
+        }
         drop(process);
 
         machine.unmount();

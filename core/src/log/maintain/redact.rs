@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use std::io::ErrorKind;
+
 use crate::{
     Error, Gap, GapCause, Log, Offset, Result,
     error::BoxedError,
@@ -131,7 +133,11 @@ impl<B: Backend> Log<B> {
             .directory
             .backend()
             .open("summary", Access::Read);
-        let bytes = file.and_then(|it| it.read_at(&mut start, 0)).unwrap_or(0);
+        let bytes = match file.and_then(|it| it.read_at(&mut start, 0)) {
+            Ok(bytes) => bytes,
+            // A summary that cannot be read may contain the record. A directory is none.
+            Err(e) => return !matches!(e.kind(), ErrorKind::NotFound | ErrorKind::InvalidInput),
+        };
         let line = start[..bytes]
             .split(|&it| it == b'\n')
             .next()

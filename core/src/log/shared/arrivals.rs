@@ -144,6 +144,8 @@ pub(crate) fn last_appended_ms<F: BackendFile>(
             Ok(record) if record.appended_ms().is_some() => return Ok(record.appended_ms()),
             Err(e) if let Error::Gap { first, .. } = *e => first,
             Err(e) if !e.is_corrupt() => return Err(e),
+            // An earlier record would make the segment seem older than it may be.
+            Err(e) if e.is_unreadable() => break,
             Ok(_) | Err(_) => last,
         };
     }

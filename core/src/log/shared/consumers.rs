@@ -24,7 +24,8 @@ use super::{
 use crate::{
     Error, Offset, Result,
     error::BoxedError,
-    file_names::OUTBOX_FILE,
+    file_names::{CONSUMERS_FILE, OUTBOX_FILE},
+    log::files::repair_file,
     report::ConsumerSummary,
     storage::Backend,
     sync::{Condvar, Mutex, MutexGuard, lock},
@@ -73,6 +74,10 @@ impl<B: Backend> Consumers<B> {
     /// Reads the cursors of a log that is being opened for writing.
     pub(crate) fn load(&self) -> Result<(), BoxedError> {
         self.outbox.load()?;
+        self.load_named()
+    }
+
+    fn load_named(&self) -> Result<(), BoxedError> {
         let table = self.read_table()?;
         lock(&self.cursors).table = table;
         // The log is shorter than a cursor if it has lost records, or a crash has interrupted a reset.
@@ -143,8 +148,18 @@ impl<B: Backend> Consumers<B> {
         if name == OUTBOX_FILE {
             return self.outbox.remove();
         }
+        if name == CONSUMERS_FILE && lock(&self.cursors).table.is_none() {
+            return self.remove_damaged().map(|()| true);
+        }
         let removed = self.change(|table| Ok(table.find(name).map(Entry::free).is_some()))?;
         self.store().map(|()| removed)
+    }
+
+    /// Gives up the consumers whose cursors are damaged, as a repair does. The caller keeps removals out.
+    fn remove_damaged(&self) -> Result<(), BoxedError> {
+        let repair = |backend: &B| repair_file(backend, CONSUMERS_FILE);
+        self.directory.write_retryable(repair)?;
+        self.load_named()
     }
 
     /// Durably moves the consumers back that have passed `next`. Call it with the writer, before any record is removed.
@@ -264,7 +279,7 @@ impl<B: Backend> Consumers<B> {
     }
 
     fn damaged(&self) -> BoxedError {
-        let advice = "it is damaged; close the log and repair it, and each lost consumer begins again at the oldest record";
+        let advice = "it is damaged; repair the log, or remove the consumer \"proglog.consumers\", and each lost consumer begins again at the oldest record";
         let damaged = io::Error::new(io::ErrorKind::InvalidData, advice);
         self.file.failed("read", self.directory.backend(), damaged)
     }

@@ -164,12 +164,15 @@ impl<B: Backend> Reader<B> {
     ) -> Result<T, BoxedError> {
         let entry = list.entry_holding(offset)?;
         let segment = self.segments.open(entry)?;
-        if entry.next.is_some() && offset >= segment.next_offset() {
-            return Err(self.segments.error_after_end(list, &segment, offset)?);
-        }
+        self.segments
+            .check_before_end(list, entry, &segment, offset)?;
         match read(&segment) {
             Err(e) if e.is_corrupt() && !segment.is_index_verified() => {
-                read(&*self.open_verified(entry)?)
+                // The new scan may find that the segment ends earlier.
+                let verified = self.open_verified(entry)?;
+                self.segments
+                    .check_before_end(list, entry, &verified, offset)?;
+                read(&verified)
             }
             found => found,
         }

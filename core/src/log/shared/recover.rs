@@ -10,9 +10,10 @@ use crate::{
     Error, Offset, Options, Result,
     error::BoxedError,
     file_names::{
-        CURSOR_FILES, FORMAT_COPY, cut_name, damaged_base, index_base, is_cursor_copy, is_garbage,
-        is_snapshot, replacement_target, rewritten_to, store_base,
+        CURSOR_FILES, damaged_base, index_base, is_snapshot, replacement_target, rewritten_to,
+        store_base,
     },
+    log::files::FileKind,
     memory,
     report::Report,
     segment::{
@@ -224,14 +225,11 @@ fn open_listed<B: Backend>(
         rebuild_rewritten_indexes(backend, names, &sealed, active, options)?;
         let is_held = |base| may_have_had_store(backend, &sealed, active, base, options);
         remove_leftovers(backend, names, &is_held)?;
-        let may_be_replaced = || match Segment::unshare(backend, active) {
-            // The files need no change, so on a full disk they can stay shared.
-            Err(e) if e.needs_space() => Ok(true),
-            unshared => unshared,
-        };
         // If the segment holds only damaged bytes, a new segment would have the same base. Run recovery again: the
         // damage is now at the end of the store, so it is cut off as a torn tail.
-        if !opened.takes_appends && (opened.segment.next_offset() == active || may_be_replaced()?) {
+        if !opened.takes_appends
+            && (opened.segment.next_offset() == active || Segment::unshare(backend, active)?)
+        {
             drop(opened);
             opened = Segment::recover(backend, active, Place::Last, true, options)?;
             report.segments.extend(opened.report.take());
@@ -451,13 +449,13 @@ fn remove_leftovers<B: Backend>(
 ) -> Result<(), BoxedError> {
     let mut removed = false;
     for name in names {
-        let is_copy = cut_name(name).is_some() || name == FORMAT_COPY || is_cursor_copy(name);
-        if index_base(name).is_some_and(|base| !is_held(base))
-            && is_own_index(backend, name).unwrap_or(false)
-            || is_copy
-            || rewritten_to(name).is_some()
-            || is_garbage(name)
-        {
+        let is_leftover = match FileKind::of(name) {
+            Some(FileKind::Index(base)) => {
+                !is_held(base) && is_own_index(backend, name).unwrap_or(false)
+            }
+            kind => matches!(kind, Some(FileKind::Temporary)),
+        };
+        if is_leftover {
             // Ignore errors: the file does no harm if it stays.
             removed |= backend.remove(name).is_ok();
         }

@@ -130,7 +130,8 @@ impl<B: Backend> Segments<B> {
         self.list().show_to(next);
     }
 
-    /// Reads a record without ever rebuilding the index. For callers that hold locks on which a rebuild would deadlock.
+    /// Reads a record, and rebuilds no index but that of a sealed segment. For callers that hold locks on which another
+    /// rebuild would deadlock.
     pub(crate) fn read_without_rebuild(
         &self,
         list: &SegmentList<B>,
@@ -149,15 +150,35 @@ impl<B: Backend> Segments<B> {
         let entry = list.entry_of(offset);
         let entry = entry.ok_or_else(|| list.out_of_range(offset, list.next_offset()))?;
         let segment = self.open(entry)?;
-        if entry.next.is_some() && offset >= segment.next_offset() {
-            return Err(self.error_after_end(list, &segment, offset)?);
+        self.check_before_end(list, entry, &segment, offset)?;
+        let is_sealed = || entry.next.is_some() && !self.unsealed.contains(entry.base);
+        match segment.read(offset) {
+            Err(e) if e.is_corrupt() && !segment.is_index_verified() && is_sealed() => {
+                let verified = self.open_sealed(entry, true)?;
+                self.check_before_end(list, entry, &verified, offset)?;
+                verified.read(offset)
+            }
+            read => read,
         }
-        segment.read(offset)
+    }
+
+    /// Fails if `offset` lies after the end of a sealed segment, whose files are `segment`.
+    pub(crate) fn check_before_end(
+        &self,
+        list: &SegmentList<B>,
+        entry: &SegmentEntry<B>,
+        segment: &SegmentFiles<B::File>,
+        offset: Offset,
+    ) -> Result<(), BoxedError> {
+        if entry.next.is_some() && offset >= segment.next_offset() {
+            return Err(self.error_after_end(list, segment, offset)?);
+        }
+        Ok(())
     }
 
     /// Returns the error for reading an offset that is after the end of `segment` but before the next segment:
     /// [`Error::Gap`] if the next segment begins with a gap frame for this offset, otherwise [`Error::Corrupt`].
-    pub(crate) fn error_after_end(
+    fn error_after_end(
         &self,
         list: &SegmentList<B>,
         segment: &SegmentFiles<B::File>,

@@ -397,18 +397,14 @@ impl<B: Backend> Truncator<B> {
         }
         let last = Offset(next.0 - 1);
         let mut found = self.segments.read_without_rebuild(list, last);
-        if let Err(e) = &found
-            && let Error::Corrupt { segment, .. } = **e
-        {
+        if found.as_ref().is_err_and(|e| e.is_corrupt()) && last >= list.active().base {
             // A wrong index entry also looks like a damaged record, so rebuild the index and read again.
-            match list.entry_of(segment).filter(|entry| entry.next.is_some()) {
-                Some(entry) => drop(self.segments.open_sealed(entry, true)?),
-                None => drop(self.writer.rebuild_index(writer)?),
-            }
+            self.writer.rebuild_index(writer)?;
             found = self.segments.read_without_rebuild(list, last);
         }
         Ok(match found {
-            Err(e) if matches!(*e, Error::Io { .. }) => return Err(e),
+            // An unreadable frame may be a gap, and hides where the records that stay end.
+            Err(e) if matches!(*e, Error::Io { .. }) || e.is_unreadable() => return Err(e),
             Err(e) => e.gap().filter(|gap| gap.next() > next),
             Ok(_) => None,
         })

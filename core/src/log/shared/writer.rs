@@ -265,7 +265,10 @@ impl<B: Backend> Writer<B> {
             return Ok(Arc::clone(active.files()));
         }
         let verified = if self.status.may_write() {
-            (self.directory).write_retryable(|backend| active.verify_index(backend))?
+            match (self.directory).write_retryable(|backend| active.verify_index(backend))? {
+                Some(verified) => verified,
+                None => return Ok(Arc::clone(active.files())),
+            }
         } else if !self.status.is_read_only() && !self.status.is_closed() {
             // A scan would find records that readers must not see: those whose sync failed.
             return Ok(Arc::clone(active.files()));

@@ -5,7 +5,7 @@ use super::{
     window::{WINDOW, first_in},
 };
 use crate::{
-    Damaged, Error, GapCause, Offset, Record, Result,
+    Error, GapCause, Offset, Record, Result,
     error::BoxedError,
     log::shared::producer_table::{Checkpoint, ProducerTable, TableBuilder},
     steps::pause,
@@ -81,7 +81,7 @@ impl<B: Backend> Producers<B> {
                         at = at.next();
                     }
                 }
-                Err(e) if is_unreadable(&e) => return Err(e),
+                Err(e) if e.is_unreadable() => return Err(e),
                 Err(e) if e.is_missing() => {
                     let after = self.segments.after_damage(&e).unwrap_or(end);
                     at = after.max(at.next());
@@ -151,7 +151,7 @@ impl<B: Backend> Producers<B> {
             Err(e) if let Some(gap) = e.gap() => {
                 Ok(may_be_skipped || gap.cause != GapCause::Skipped)
             }
-            Err(e) if e.is_corrupt() && !is_unreadable(&e) => Ok(true),
+            Err(e) if e.is_corrupt() && !e.is_unreadable() => Ok(true),
             // Another thread has removed the segment meanwhile.
             Err(_) if end <= self.segments.list().lowest() => Ok(true),
             Err(e) => Err(e),
@@ -202,9 +202,4 @@ impl<B: Backend> Producers<B> {
             after => after,
         }
     }
-}
-
-/// Returns whether the disk has failed to read a record. It may succeed later, and the record may have a producer.
-fn is_unreadable(e: &Error) -> bool {
-    matches!(e, Error::Corrupt { reason, .. } if *reason == Damaged::Unreadable)
 }
