@@ -4,7 +4,10 @@
 use std::io;
 
 use js_sys::{Error, Reflect, Uint8Array};
-use proglog::storage::{Access, Backend, BackendFile};
+use proglog::{
+    embed::FileKind,
+    storage::{Access, Backend, BackendFile},
+};
 use wasm_bindgen::prelude::{JsValue, wasm_bindgen};
 
 use crate::{
@@ -89,6 +92,18 @@ impl Directory {
     /// Never throws.
     pub fn names(&self) -> Result<Vec<String>> {
         self.files.list().map_err(|e| self.failed(&e))
+    }
+
+    /// Returns whether a copy of the log has the file with this name.
+    #[wasm_bindgen(js_name = isCopied)]
+    pub fn is_copied(&self, name: &str) -> bool {
+        FileKind::of(name).is_some_and(FileKind::is_copied)
+    }
+
+    /// Returns whether a file with this name holds bytes that a repair has kept.
+    #[wasm_bindgen(js_name = isSetAside)]
+    pub fn is_set_aside(&self, name: &str) -> bool {
+        matches!(FileKind::of(name), Some(FileKind::SetAside))
     }
 
     /// Returns the size of a file in bytes.

@@ -522,7 +522,7 @@ export class LogBase extends Closable {
   }
 
   /**
-   * Returns the log's segments and consumers as a tar archive, without other files of its directory. `proglog serve` can open the unpacked directory.
+   * Returns the log's segments, consumers and producers as a tar archive, without other files of its directory. `proglog serve` can open the unpacked directory.
    *
    * @returns {Promise<Blob>}
    */

@@ -8,6 +8,8 @@ export class Directory {
   adopt(number: number, handle: FileSystemSyncAccessHandle): void;
   takeUnneeded(): Uint32Array;
   names(): string[];
+  isCopied(name: string): boolean;
+  isSetAside(name: string): boolean;
   fileBytes(name: string): number;
   readFile(name: string, position: number, bytes: number): Uint8Array<ArrayBuffer>;
   importFile(name: string, bytes: Uint8Array, position: number): void;

@@ -30,7 +30,7 @@ import * as tar from "./tar.js";
  * A log's files: `Files` of files.js in a browser, `DiskFiles` of node/files.js in Node.js.
  *
  * @typedef {object} LogFiles
- * @property {Pick<import("./module.js").Directory, "names" | "fileBytes" | "readFile" | "importFile" | "finishImport" | "erase" | "eraseLeftovers">} directory
+ * @property {Pick<import("./module.js").Directory, "names" | "isCopied" | "isSetAside" | "fileBytes" | "readFile" | "importFile" | "finishImport" | "erase" | "eraseLeftovers">} directory
  * @property {((bytes: number) => void) | undefined} [checkMemory] must precede `readFile` and `importFile`, which trap in a browser if
  *   memory is short
  * @property {boolean} [isReleased] whether a browser's files are closed for a moment, between two calls
@@ -48,8 +48,6 @@ const UNCHECKED = 4;
 const OFFSET_MAX = 2n ** 64n - 1n;
 /** How many bytes of a file are exported or imported at a time. */
 const EXPORTED_BYTES = 4 << 20;
-/** The files of an export: segments, consumers, and the marks of their format or of an unfinished copy; see core/FORMAT.md. */
-const EXPORTED = /^((0|[1-9]\d*)\.(store|index)|proglog\.(consumers|format|unfinished))$/;
 /** Limit for a batch that is sent to a server, because it has to fit into memory. */
 const SHIPPED_BYTES_MAX = 1 << 30;
 
@@ -64,6 +62,8 @@ export class OpenLog {
   #compressor;
   #hasCompressed = false;
   #revisions;
+  /** The segments in which an import has found damage. @type {import("./report.js").SegmentReport[]} */
+  #damaged = [];
 
   /**
    * Opens the log in `files`, and takes ownership of them. Closes them if opening fails.
@@ -82,10 +82,13 @@ export class OpenLog {
       }
       const sources = await Sources.open(sourceFiles);
       const log = open();
+      const damaged = tar ? checkImported(log) : [];
       await sources.settle(log);
       // Erase bytes left by an interrupted removal, or by earlier package versions, which did not erase.
       tryErase(() => files.directory.eraseLeftovers());
-      return new OpenLog(name, files, open, log, sources, options, sequences, revisions);
+      const opened = new OpenLog(name, files, open, log, sources, options, sequences, revisions);
+      opened.#damaged = damaged;
+      return opened;
     } catch (error) {
       await files.close();
       throw error;
@@ -331,7 +334,10 @@ export class OpenLog {
   }
 
   recoveryReport() {
-    return reported(this.#log.recoveryReport());
+    /** @type {import("./report.js").Report} */
+    const report = reported(this.#log.recoveryReport());
+    const others = report.segments.filter(({ base }) => !this.#damaged.some((it) => it.base === base));
+    return { ...report, segments: [...others, ...this.#damaged].sort((a, b) => Number(a.base - b.base)) };
   }
 
   verify() {
@@ -353,7 +359,7 @@ export class OpenLog {
     return directory.readFile(name, position, bytes);
   }
 
-  /** Returns the log's segments and consumers as a tar archive. */
+  /** Returns the log's files as a tar archive. */
   async export() {
     // A log that cannot be written any more must still give up its records.
     await this.sync().catch((error) => NOT_WRITTEN.includes(error.kind) || Promise.reject(error));
@@ -361,7 +367,7 @@ export class OpenLog {
     const active = lastStore(directory.names());
     /** @type {BlobPart[]} */
     const parts = [];
-    for (const name of directory.names().filter((it) => EXPORTED.test(it))) {
+    for (const name of directory.names().filter((it) => directory.isCopied(it) || it === tar.UNFINISHED)) {
       const contents = name === active ? this.#activeStore(name) : this.#contents(name, Infinity);
       parts.push(tar.header(name, contents.size), contents, tar.padding(contents.size));
     }
@@ -399,6 +405,7 @@ export class OpenLog {
     this.#log.free();
     this.#revisions.advance();
     this.#log = this.#open();
+    this.#damaged = [];
     this.#revisions.advance(this.#log.nextOffset);
     if (this.#sources.isUsed && this.#log.nextOffset < before) await this.#sources.renew(this.#log);
   }
@@ -618,9 +625,9 @@ async function importTar(files, name, archive) {
     throw new ProglogError("InvalidArgument", `a log "${name}" already exists; import under another name, or delete it first`);
   }
   // `filesOf` validates the whole archive before anything is written.
-  for (const [name, contents] of await tar.filesOf(archive)) {
+  for (const [name, contents] of await tar.filesOf(archive, (it) => directory.isCopied(it))) {
     // Leave out what a repair has kept. It may hold redacted records, and in a browser nobody could delete it.
-    if (/^\d+\.store\.damaged-\d+$/.test(name)) continue;
+    if (directory.isSetAside(name)) continue;
     let at = 0;
     do {
       const part = new Uint8Array(await contents.slice(at, at + EXPORTED_BYTES).arrayBuffer());
@@ -630,4 +637,24 @@ async function importTar(files, name, archive) {
     } while (at < contents.size);
   }
   directory.finishImport();
+}
+
+/**
+ * Verifies an imported log, and returns its damaged segments, whose other records can still be read. Closes it and throws
+ * if any other file is damaged, or if it is a snapshot that has lost a file.
+ *
+ * @param {ExportedLog} log
+ */
+function checkImported(log) {
+  try {
+    /** @type {import("./report.js").Report} */
+    const { segments, damagedFiles = [] } = reported(log.verify());
+    const names = [...damagedFiles, ...(reported(log.recoveryReport()).damagedFiles ?? [])];
+    if (names.length === 0) return segments.filter((it) => it.damage.length > 0);
+    const advice = "make a new archive, or unpack this one and run `proglog repair` on it";
+    throw new ProglogError("Corrupt", `"${names[0]}" in the archive is damaged or missing; ${advice}`);
+  } catch (error) {
+    log.free();
+    throw error;
+  }
 }

@@ -2,7 +2,11 @@
 
 import { camelCase } from "./error.js";
 
-/** @typedef {{ segments: SegmentReport[] }} Report the segments that were examined, lowest first */
+/**
+ * @typedef {object} Report
+ * @property {SegmentReport[]} segments the segments that were examined, lowest first
+ * @property {string[]} [damagedFiles] the log's other files that are damaged or missing, if there are any
+ */
 
 /**
  * @typedef {object} SegmentReport

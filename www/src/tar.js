@@ -2,6 +2,9 @@
 
 import { COMPRESSED_FORMAT_BYTES, FORMAT_FILE, ProglogError, newerFormat } from "./error.js";
 
+/** The file that marks a directory as an unfinished copy of a log. */
+export const UNFINISHED = "proglog.unfinished";
+
 const BLOCK_BYTES = 512;
 const NAME_BYTES = 100;
 /**
@@ -49,13 +52,14 @@ export function end() {
  * Returns the files in an archive of a log's directory, by name.
  *
  * @param {Blob} archive
+ * @param {(name: string) => boolean} isNeeded whether a log needs the file with this name
  * @returns {Promise<Map<string, Blob>>}
  * @throws {ProglogError} if this is not a tar archive, or does not have exactly one log of a known format
  */
-export async function filesOf(archive) {
+export async function filesOf(archive, isNeeded) {
   /** @type {Map<string, Blob>} */
   const files = new Map();
-  for await (const { name, contents } of entries(archive)) {
+  for await (const { name, contents } of entries(archive, isNeeded)) {
     if (files.has(name)) {
       throw new ProglogError("Corrupt", `the archive has "${name}" twice; make an archive of the log's directory alone`);
     }
@@ -64,7 +68,7 @@ export async function filesOf(archive) {
   if (![...files.keys()].some((name) => /^\d+\.store$/.test(name))) {
     throw new ProglogError("Corrupt", "there is no log in the archive: it has no file such as 0.store; make an archive of a log's directory");
   }
-  if (files.has("proglog.unfinished")) {
+  if (files.has(UNFINISHED)) {
     throw new ProglogError("Corrupt", "the archive has an unfinished copy of a log; finish the copy, and make a new archive");
   }
   return files;
@@ -72,13 +76,14 @@ export async function filesOf(archive) {
 
 /**
  * Yields the regular files in an archive by base name, without copying their contents. Skips other entries. Throws if a
- * store or index is a link, a sparse file or another special file, because the imported log would lack that file.
+ * needed file is a link, a sparse file or another special file, because the imported log would lack that file.
  *
  * @param {Blob} archive
+ * @param {(name: string) => boolean} [isNeeded]
  * @returns {AsyncGenerator<{ name: string, contents: Blob }>}
  * @throws {ProglogError} if this is not a tar archive
  */
-export async function* entries(archive) {
+export async function* entries(archive, isNeeded = () => true) {
   /** The data from extension headers about the next file. @type {Extension} */
   let told = {};
   for (let at = 0; at < archive.size; ) {
@@ -105,7 +110,7 @@ export async function* entries(archive) {
     const isSparse = type === "S" || told.isSparse || path.includes("GNUSparseFile.");
     told = {};
     if (name === FORMAT_FILE && type !== "5" && bytes !== COMPRESSED_FORMAT_BYTES) throw newerFormat("the log in the archive");
-    if ((isSparse || /^[1-46]$/.test(type)) && /^\d+\.(store|index)$/.test(name)) {
+    if ((isSparse || /^[1-46]$/.test(type)) && isNeeded(name)) {
       throw new ProglogError("Corrupt", `"${name}" in the archive is a link, or a sparse file with its holes left out; make an archive of plain files, without \`tar --sparse\``);
     }
     if ((type === "0" || type === "\0") && name) yield { name, contents };

@@ -39,8 +39,8 @@ export async function runVector({ Log }, name, vector) {
   const files = await filesOf(await log.export());
   await log.close();
   await Log.delete(name);
-  // The package's export has only segments, so compare other files only if the export has them.
-  const isExported = (/** @type {string} */ file) => file in files || /^(0|[1-9]\d*)\.(store|index)$/.test(file);
+  // The package's export has only the log's own files, so compare other files only if the export has them.
+  const isExported = (/** @type {string} */ file) => file in files || (/^(0|[1-9]\d*)\.(store|index)$/.test(file) && BigInt(file.slice(0, -6)) < 2n ** 64n);
   const expected = Object.fromEntries(Object.entries(vector.files).filter(([file]) => isExported(file)));
   if (text(Object.keys(files).sort()) !== text(Object.keys(expected).sort())) {
     wrong.push(`the files ${text(Object.keys(files))}, not ${text(Object.keys(expected))}`);

@@ -17,6 +17,10 @@ fn main() -> io::Result<()> {
         directory.join("proglog_bg.wasm"),
         proglog_modules::browser_wasm(),
     )?;
+    // Node.js lists and deletes logs without a module, so it gets the names from the core's table here.
+    let names = Vec::from_iter(proglog::embed::STATE_FILES.iter().map(|it| it.name));
+    let table = format!("export const STATE_FILES = {names:?};\n");
+    fs::write(directory.join("state_files.js"), table)?;
     // Node.js uses the module for WASI hosts, because it has access to files.
     fs::write(
         directory.join("proglog_wasi.wasm"),

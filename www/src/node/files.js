@@ -21,24 +21,26 @@ import {
 } from "node:fs";
 import { basename, dirname, join } from "node:path";
 
+import { STATE_FILES } from "../../dist/state_files.js";
 import { checkName, invalid } from "../check.js";
 import { COMPRESSED_FORMAT_BYTES, FORMAT_FILE, ProglogError, newerFormat } from "../error.js";
+import { UNFINISHED } from "../tar.js";
 import { typed } from "./errors.js";
 import { LOCK_FILE, lock } from "./lock.js";
 import { createFile, giveNewDirectory } from "./owner.js";
 import { IS_WINDOWS, checkUnheld, codeOf, isFileName, pin, syncDirectory, unlink, whileHeld } from "./system.js";
 import { exists, list } from "./wasi.js";
 
-/** Files in the directory that an export leaves out; see core/FORMAT.md. */
-const NOT_COPIED = /^(\d+\.proglog\.deleted|sources-\d|proglog\.(lock|outbox))$/;
+/** Files in the directory that do not count as its content; see core/FORMAT.md. */
+const UNLISTED = /^(\d+\.proglog\.deleted|sources-\d|proglog\.lock)$/;
 /** Read limit for the files that sources.js writes. Valid files are always smaller. */
 const SOURCES_BYTES_MAX = 1 << 20;
-/** The names of a log's files, and of files that an interrupted operation can leave; see core/FORMAT.md. */
-const OWN = /^((0|[1-9]\d*)\.((store|index)(\.cut|\.rewritten|\.next)?|prepared|proglog\.deleted)|sources-\d|proglog\.(lock|outbox|(format|consumers)(\.cut)?))$/;
+/** The names of a segment's files. */
+const OF_A_SEGMENT = /^(0|[1-9]\d*)\.(store|index)$/;
+/** The names of a log's files that no copy has, apart from the temporary copies of the others; see core/FORMAT.md. */
+const NOT_COPIED = /^((0|[1-9]\d*)\.((store|index)\.(rewritten|next)|prepared|proglog\.deleted)|sources-\d|proglog\.lock)$/;
 /** A directory holds a log if it has one of these files. */
 const OF_A_LOG = /^((0|[1-9]\d*)\.store(\.next)?|proglog\.format)$/;
-/** A marker file that exists while a directory is still being copied. An import lists its files there, each ended by NUL. */
-const UNFINISHED = "proglog.unfinished";
 /** What an otherwise empty directory may hold. */
 const IN_EMPTY = [LOCK_FILE, "lost+found"];
 
@@ -121,6 +123,8 @@ export class DiskFiles {
   get directory() {
     return {
       names: () => this.#names(),
+      isCopied,
+      isSetAside: (/** @type {string} */ name) => /^\d+\.store\.damaged-(\d+|journal)$/.test(name),
       fileBytes: (/** @type {string} */ name) => this.#in(name, "r", (fd) => fstatSync(fd).size),
       readFile: (/** @type {string} */ name, /** @type {number} */ position, /** @type {number} */ bytes) =>
         this.#in(name, "r", (fd) => read(fd, position, bytes)),
@@ -205,7 +209,7 @@ export class DiskFiles {
   #names() {
     this.checkInPlace();
     return list(this.#directory)
-      .filter((entry) => entry.isFile() && !NOT_COPIED.test(entry.name) && !(this.#import && entry.name === UNFINISHED))
+      .filter((entry) => entry.isFile() && !UNLISTED.test(entry.name) && !(this.#import && entry.name === UNFINISHED))
       .map(({ name }) => name);
   }
 
@@ -228,6 +232,17 @@ export class DiskFiles {
       throw typed(error);
     }
   }
+}
+
+/** Returns whether a copy of a log has the file with this name. @param {string} name */
+function isCopied(name) {
+  const base = OF_A_SEGMENT.exec(name)?.[1];
+  return base ? BigInt(base) < 2n ** 64n : STATE_FILES.includes(name);
+}
+
+/** Returns whether a file is a log's, or was left by an interrupted operation. @param {string} name */
+function isOwn(name) {
+  return isCopied(name.replace(/\.cut$/, "")) || NOT_COPIED.test(name);
 }
 
 /** @param {unknown} directory */
@@ -262,7 +277,7 @@ export function logBytes(directory) {
   try {
     const entries = entriesOf(directory);
     if (!hasLog(entries) || entries.some(({ name }) => name === UNFINISHED)) return undefined;
-    const own = entries.filter((entry) => OWN.test(entry.name) && entry.isFile());
+    const own = entries.filter((entry) => isOwn(entry.name) && entry.isFile());
     // A writer may remove files in the meantime.
     return own.reduce((sum, { name }) => sum + (lstatSync(join(directory, name), { throwIfNoEntry: false })?.size ?? 0), 0);
   } catch (error) {
@@ -271,7 +286,7 @@ export function logBytes(directory) {
   }
 }
 
-/** Returns the names of the files that an interrupted import has written, or undefined without its marker. @param {string} directory */
+/** Returns the names of the files that an interrupted import has listed in its marker, each ended by NUL, or undefined without one. @param {string} directory */
 function importedInto(directory) {
   const marker = join(directory, UNFINISHED);
   return lstatSync(marker, { throwIfNoEntry: false })?.isFile() ? readFileSync(marker, "utf8").split("\0").slice(0, -1) : undefined;
@@ -281,7 +296,7 @@ function importedInto(directory) {
 function checkEmpty(directory, isLocked) {
   // Only the lock tells an interrupted import from one that is running.
   const imported = isLocked && importedInto(directory);
-  const isLeft = (/** @type {string} */ name) => imported && (name === UNFINISHED || imported.includes(name) || (imported.length > 0 && OWN.test(name)));
+  const isLeft = (/** @type {string} */ name) => imported && (name === UNFINISHED || imported.includes(name) || (imported.length > 0 && isOwn(name)));
   if (readdirSync(directory).every((name) => IN_EMPTY.includes(name) || isLeft(name))) return;
   throw invalid(`the directory ${directory} is not empty; import into another, or delete it`);
 }
@@ -382,7 +397,7 @@ function isOwnLock(name) {
 function removeFiles(directory) {
   const imported = new Set(importedInto(directory));
   // Keep all directories, whatever their names, because a log has none.
-  const own = list(directory).filter((entry) => (OWN.test(entry.name) || imported.has(entry.name)) && !entry.isDirectory() && !isOwnLock(entry.name));
+  const own = list(directory).filter((entry) => (isOwn(entry.name) || imported.has(entry.name)) && !entry.isDirectory() && !isOwnLock(entry.name));
   // Older programs must refuse the log as long as any compressed segment is left.
   own.sort((a, b) => Number(a.name === FORMAT_FILE) - Number(b.name === FORMAT_FILE));
   const paths = own.map(({ name }) => join(directory, name));

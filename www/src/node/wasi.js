@@ -19,6 +19,7 @@ import {
 import { dirname, join } from "node:path";
 
 import { ProglogError } from "../error.js";
+import { UNFINISHED } from "../tar.js";
 import { CAUSES, typed } from "./errors.js";
 import { createFile } from "./owner.js";
 import { IS_WINDOWS, checkUnheld, codeOf, isFileName, syncData, syncDirectory, unlink, whileHeld } from "./system.js";
@@ -414,7 +415,9 @@ export class Wasi {
     if (typeof directory !== "string") return BADF;
     if (cookie === 0) {
       this.pins.get(directory)?.();
-      this.#listed = list(directory).map((entry) => ({ name: entry.name, type: typeOf(entry) }));
+      // Only an import opens an unfinished copy. Show its log as it will be, so that a snapshot's manifest counts.
+      const entries = list(directory).filter((entry) => entry.name !== UNFINISHED);
+      this.#listed = entries.map((entry) => ({ name: entry.name, type: typeOf(entry) }));
     }
     const buffer = this.#bytes(at, bytes);
     let sum = 0;
