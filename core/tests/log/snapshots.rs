@@ -4,13 +4,17 @@
 
 use std::{
     env, fs,
-    io::{BufRead, BufReader, Write},
+    io::{BufRead, BufReader, Read, Write},
     path::{Path, PathBuf},
     process::{Command, Stdio},
     thread,
 };
 
-use proglog::{Durability, Error, Log, Offset, Options, embed::Unfinished, storage::FsBackend};
+use proglog::{
+    Durability, Error, Log, Offset, Options,
+    embed::{HeldFile, HeldLog, Unfinished},
+    storage::FsBackend,
+};
 use tempfile::tempdir;
 
 const SNAPSHOTS: usize = 50;
@@ -53,6 +57,38 @@ fn files(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
         .collect();
     files.sort();
     files
+}
+
+/// Writes what an archive of the capture would unpack to.
+fn unpack(held: HeldLog, directory: &Path) {
+    fs::create_dir(directory).unwrap();
+    for (name, file) in held.files {
+        let mut content = Vec::new();
+        match file {
+            HeldFile::Bytes(bytes) => content = bytes,
+            HeldFile::Open { file, bytes, .. } => {
+                file.take(bytes).read_to_end(&mut content).unwrap();
+            }
+        }
+        fs::write(directory.join(name), content).unwrap();
+    }
+}
+
+#[test]
+fn a_held_capture_stays_the_same_however_late_it_is_read() {
+    let root = tempdir().unwrap();
+    let (source, copy) = (root.path().join("log"), root.path().join("copy"));
+    let log = Log::open(&source, Options::new().segment_bytes_max(100)).unwrap();
+    append(&log, &["a record"; 9]);
+    let (before, captured) = (held(&source), HeldLog::capture(&source).unwrap());
+    assert_eq!(captured.offsets, Offset(0)..Offset(9));
+    assert_eq!(captured.store_bytes.len(), log.segments().len());
+    log.redact(Offset(1)).unwrap();
+    log.truncate_after(Offset(4)).unwrap();
+    append(&log, &["another"; 9]);
+    log.truncate_before(Offset(12)).unwrap();
+    unpack(captured, &copy);
+    assert_eq!(held(&copy), before);
 }
 
 #[test]
@@ -495,8 +531,10 @@ fn a_copy_of_a_log_whose_end_is_missing_gives_no_offset_again() {
             assert_eq!(reader.next_offset(), next);
             assert_eq!(reader.snapshot(&copy).unwrap().end, next, "{torn}");
             let damage = |log: &Log| Vec::from_iter(log.verify().unwrap().damage().cloned());
+            let unpacked = root.path().join("unpacked");
+            unpack(HeldLog::capture(&source).unwrap(), &unpacked);
             drop(writer);
-            for directory in [&source, &copy, &source, &copy] {
+            for directory in [&source, &copy, &unpacked].repeat(2) {
                 let log = Log::open(directory, options()).unwrap();
                 assert_eq!(damage(&log), damage(&reader), "{torn}");
                 assert_eq!(log.next_offset(), next, "{torn}");

@@ -210,7 +210,7 @@ impl Trial<'_> {
             (FileKind::State(file), Harm::Flipped) => {
                 file.is_intact(&fs::read(self.harmed("read").join(self.name)).unwrap())
             }
-            // An index without a store is also left by an interrupted truncation. `verify` has a note on it.
+            // An interrupted truncation also leaves an index without a store. The commands have a note on it.
             (FileKind::Store(Offset(8)), Harm::Removed) => true,
             _ => false,
         }

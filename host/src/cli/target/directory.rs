@@ -59,6 +59,23 @@ pub(crate) fn indexes_without_store(directory: &Path) -> Vec<Offset> {
     alone
 }
 
+/// Returns those [`indexes_without_store`] that lie past the last store. Nothing else shows the loss of their records.
+pub(crate) fn indexes_past_the_end(directory: &Path) -> Vec<Offset> {
+    let names = file_names(directory);
+    let last = names
+        .iter()
+        .filter_map(|it| base_in_name(it, STORE_SUFFIX))
+        .max();
+    let mut alone = indexes_without_store(directory);
+    alone.retain(|&base| Some(base) > last);
+    alone
+}
+
+/// Describes one of the [`indexes_without_store`].
+pub(crate) fn lone_index_note(base: Offset) -> String {
+    format!("{base}.index has no {base}.store; if the store was lost, its records are missing")
+}
+
 /// Lists the files of a directory. Returns an empty set if the directory cannot be read.
 fn file_names(directory: &Path) -> BTreeSet<String> {
     let files = FsBackend::open_read_only(directory).ok();

@@ -20,7 +20,7 @@ use crate::cli::{
     output::{note, print_json, print_report, progress::Progress},
     target::{
         EngineArgs,
-        directory::{begin_copy, copy_streams},
+        directory::{begin_copy, copy_streams, indexes_past_the_end, lone_index_note},
     },
     text::{count, visible},
 };
@@ -105,6 +105,9 @@ impl Repair {
         target.require_log()?.close()?;
         target.warn_if_stray();
         let source = target.path();
+        for base in indexes_past_the_end(source) {
+            note(&lone_index_note(base));
+        }
         let code = match self.dry_run || self.to.is_some() {
             true => self.repair_all(source)?,
             false => metadata::with_manifest(source, || self.repair_all(source))??,

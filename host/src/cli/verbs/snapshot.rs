@@ -17,7 +17,7 @@ use crate::cli::{
     system::set_file_limit,
     target::{
         EngineArgs,
-        directory::{begin_copy, copy_streams},
+        directory::{begin_copy, copy_streams, indexes_past_the_end, lone_index_note},
     },
     text::{bytes, count, offsets},
 };
@@ -65,6 +65,7 @@ impl Snapshot {
     pub(crate) fn run(&self) -> Done {
         let source = self.engine.files(&self.dir)?;
         source.require_log()?;
+        let lone_indexes = indexes_past_the_end(source.path());
         let is_archive = self.dest.as_os_str() == "-";
         let Archived {
             offsets: range,
@@ -75,6 +76,12 @@ impl Snapshot {
         } else {
             self.copy(source.path())?
         };
+        // The copy cannot show this loss. Look twice, because a writer also leaves such an index for a moment.
+        for base in indexes_past_the_end(source.path()) {
+            if lone_indexes.contains(&base) {
+                note(&lone_index_note(base));
+            }
+        }
         let CopiedStreams {
             streams, damaged, ..
         } = copied;

@@ -23,7 +23,10 @@ use crate::cli::{
         progress::Progress,
         unless_closed, write_json,
     },
-    target::{EngineArgs, directory::indexes_without_store},
+    target::{
+        EngineArgs,
+        directory::{indexes_without_store, lone_index_note},
+    },
     text::{bytes, count, visible},
 };
 
@@ -243,11 +246,7 @@ fn print(out: &mut impl Write, verdict: &Verdict) -> io::Result<()> {
         return writeln!(out, "DAMAGED    {}", visible(error.as_bytes()));
     }
     for base in &verdict.lone_indexes {
-        let missing = "if the store was lost, its records are missing";
-        writeln!(
-            out,
-            "note       {base}.index has no {base}.store; {missing}"
-        )?;
+        writeln!(out, "note       {}", lone_index_note(*base))?;
     }
     let segments = &verdict.report.segments;
     print_findings(out, &verdict.report)?;
