@@ -119,6 +119,30 @@ fn the_library_ends_a_snapshot_as_the_commands_do() {
     assert!(!snapshot.exists());
 }
 
+#[test]
+fn segments_that_a_compaction_has_emptied_are_not_missing_from_a_snapshot() {
+    let log = NewLog::new("native");
+    let writer = Log::open(&log.dir, Options::new().index_bytes_max(24)).unwrap();
+    for _ in 0..12 {
+        writer
+            .append(proglog::NewRecord::new("price").key("apples"))
+            .unwrap();
+    }
+    let snapshot = log.path().join("snapshot");
+    writer
+        .snapshot(&snapshot)
+        .and_then(|_| writer.close())
+        .unwrap();
+    let copy = Log::open(&snapshot, Options::new()).unwrap();
+    let compacted = copy.compact(&proglog::maintain::Compaction::new()).unwrap();
+    assert_eq!(compacted.records_removed, 10);
+    copy.close().unwrap();
+    assert!(snapshot.join("streams.manifest").exists());
+    assert_eq!(run(&log, "verify", &[&snapshot]), (0, String::new()));
+    let restored = run(&log, "restore", &[&snapshot, &"--dir", &log.dir]);
+    assert_eq!(restored, (0, String::new()));
+}
+
 fn a_snapshot_is_not_replaced_by_a_restore_with_swapped_arguments(engine: &str) {
     let (log, snapshot) = with_snapshot(engine);
     let before = files(&snapshot);
