@@ -37,6 +37,8 @@ export async function runVector({ Log }, name, vector) {
     if (found !== expected) wrong.push(`step ${number}, ${text(step.do)}: ${found}, not ${expected}`);
   }
   const files = await filesOf(await log.export());
+  // The vectors leave this file out, because engines store it at different moments.
+  delete files["proglog.producers"];
   await log.close();
   await Log.delete(name);
   // The package's export has only the log's own files, so compare other files only if the export has them.
