@@ -282,6 +282,9 @@ export class OpenLog {
 
   /** @param {import("./base.js").Retention} retention */
   enforceRetention(retention) {
+    // A size limit may compress segments, whose old space must be freed, and may end the active one.
+    this.#hasCompressed ||= retention.bytesMax !== undefined;
+    this.#compressor?.soon();
     return this.#trim(() => this.#log.enforceRetention(retention));
   }
 
