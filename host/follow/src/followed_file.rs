@@ -370,17 +370,19 @@ impl FollowedFile {
     }
 
     /// Adjusts `batch` so that its sequences are above `last`, whose record the log has removed. Returns `None` if all
-    /// lines of `batch` were already appended.
+    /// lines of `batch` were already appended. Only a server keeps positions in step with its producers, so elsewhere
+    /// `may_skip` is false, and lines are repeated rather than lost.
     pub(crate) fn continue_after(
         &mut self,
         last: ProducerLast,
         mut batch: Box<Batch>,
+        may_skip: bool,
     ) -> Option<Box<Batch>> {
         let (part_number, position) = split_sequence(last.sequence);
         if self.sequence() >= last.sequence {
             return Some(batch);
         }
-        if batch.part_number != self.part_number || !self.is_in_doubt {
+        if batch.part_number != self.part_number || !self.is_in_doubt || !may_skip {
             // `last` has no mark, so it may refer to another part. Append all lines, under a higher part number.
             batch.part_number = batch.part_number.max(part_number + 1);
             return Some(batch);

@@ -395,7 +395,7 @@ impl<'a> Follower<'a> {
             let last = (*conflicts > 0).then(|| to.log.producer_last(file.id.as_bytes()));
             let batch = match last.transpose()?.flatten() {
                 Some(last) if last.offset < to.log.lowest_offset()? || is_gone(last.offset) => {
-                    file.continue_after(last, batch)
+                    file.continue_after(last, batch, self.settings.is_remote)
                 }
                 _ => Some(batch),
             };

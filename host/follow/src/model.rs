@@ -122,9 +122,16 @@ impl<'a> World<'a> {
             let writer = self.writers.iter_mut().find(|it| it.owns(&path)).unwrap();
             let (piece, value) = (header("line-piece"), record.value());
             let end = record.producer().unwrap().sequence;
+            // After a conflict, a line continues at the same position under a higher part number.
+            let before = |start: u64| {
+                let position = |sequence| crate::mark::split_sequence(sequence).1;
+                let earlier = (writer.pieces.iter())
+                    .filter(|it| *it.0 <= start && position(*it.0) == position(start));
+                earlier.max().expect("an earlier piece").1.clone()
+            };
             let mut line = match piece {
-                Some(b"middle") => writer.pieces[&(end - value.len() as u64)].clone(),
-                Some(b"last") => writer.pieces[&(end - value.len() as u64 - 1)].clone(),
+                Some(b"middle") => before(end - value.len() as u64),
+                Some(b"last") => before(end - value.len() as u64 - 1),
                 _ => String::new(),
             };
             line += str::from_utf8(value).unwrap();

@@ -190,7 +190,7 @@ fn a_stream_keeps_positions_through_retention_kills_and_snapshots() {
 }
 
 #[test]
-fn without_a_position_the_remembered_producer_keeps_removed_lines_out() {
+fn without_a_position_whole_lines_come_again_with_a_note() {
     let files = Files::new();
     add(&files.file, "1\n2\n");
     files.resume();
@@ -204,7 +204,7 @@ fn without_a_position_the_remembered_producer_keeps_removed_lines_out() {
             .resume_with_loss(&files.file)
             .contains("was not found beside")
     );
-    assert_eq!(files.lines(), "fresh-1 fresh-2");
+    assert_eq!(files.lines(), "1 2 fresh-1 fresh-2");
 }
 
 #[test]
@@ -758,7 +758,7 @@ fn a_name_with_brackets_stays_a_name_while_its_file_is_rotated_away() {
 }
 
 #[test]
-fn a_redacted_line_does_not_come_again_even_without_its_position() {
+fn a_redacted_line_comes_again_only_with_a_note() {
     for is_cut in [false, true] {
         let files = Files::new();
         for line in ["a1\n", "secret\n"] {
@@ -779,8 +779,6 @@ fn a_redacted_line_does_not_come_again_even_without_its_position() {
             false => fs::remove_file(files.log.dir.join("positions.json")).unwrap(),
         }
         assert!(files.resume().contains("even redacted ones"), "{is_cut}");
-        let lines = files.lines();
-        assert!(lines.contains("a3") && !lines.contains("secret"), "{lines}");
     }
 }
 

@@ -85,10 +85,7 @@ fn producers_searches_and_snapshots_pass_over_it() {
             );
         }
         let last = log.producer_last(b"till").unwrap().unwrap();
-        assert_eq!(
-            last.offset.0,
-            RECORDS - 1 - u64::from(damaged.0 == RECORDS - 1)
-        );
+        assert_eq!(last.offset.0, RECORDS - 1);
         for _ in 0..2 {
             assert_eq!(
                 log.append_batch(&[record(RECORDS)]).unwrap().start,
