@@ -190,7 +190,7 @@ fn a_stream_keeps_positions_through_retention_kills_and_snapshots() {
 }
 
 #[test]
-fn without_a_position_whole_lines_come_again_with_a_note() {
+fn without_a_position_lines_are_sent_again_with_a_note_and_count_as_a_retry() {
     let files = Files::new();
     add(&files.file, "1\n2\n");
     files.resume();
@@ -204,7 +204,7 @@ fn without_a_position_whole_lines_come_again_with_a_note() {
             .resume_with_loss(&files.file)
             .contains("was not found beside")
     );
-    assert_eq!(files.lines(), "1 2 fresh-1 fresh-2");
+    assert_eq!(files.lines(), "fresh-1 fresh-2");
 }
 
 #[test]
