@@ -8,7 +8,7 @@ use std::{cell::Cell, num::NonZero, time::Duration};
 use fastrand::Rng;
 use proglog::{
     Durability, Error, Log, NewRecord, Next, Offset, Options, Result, Retention,
-    maintain::Compaction, testing::FaultBackend,
+    maintain::Compaction, storage::Backend, testing::FaultBackend,
 };
 
 use self::model::{CONSUMERS, Model, Slot};
@@ -252,7 +252,11 @@ impl Run {
             );
         }
         let open = || Log::open_on(disk.clone(), options.clone());
-        self.log = Some(self.in_burst("open", open).map_or_else(open, Ok)?);
+        let (compressed, opened) = (self.compressed_stores(), self.in_burst("open", open));
+        for name in compressed {
+            assert_ne!(disk.get(&name), Some(Vec::new()), "{name} is erased");
+        }
+        self.log = Some(opened.map_or_else(open, Ok)?);
         Ok(())
     }
 
@@ -296,13 +300,18 @@ impl Run {
         Ok(())
     }
 
+    fn compressed_stores(&self) -> Vec<String> {
+        let mut names = self.disk.list().unwrap();
+        names.retain(|it| {
+            it.ends_with(".store") && self.disk.get(it).unwrap().starts_with(b"proglog")
+        });
+        names
+    }
+
     fn undo_compression(&mut self) -> Result<()> {
         let undone = self.attempt("undo the compression", |it| it.decompress(&|_, _| ()))?;
         let is_marked = self.disk.get(proglog::format::FORMAT_FILE).is_some();
-        let is_compressed = |base: &u64| {
-            (self.disk.get(&format!("{base}.store"))).is_some_and(|it| it.starts_with(b"proglog"))
-        };
-        let has_compressed = Model::bases(&self.disk).iter().any(is_compressed);
+        let has_compressed = !self.compressed_stores().is_empty();
         assert!(!has_compressed || is_marked && undone.is_none());
         Ok(())
     }
