@@ -235,6 +235,10 @@ impl Run {
     fn restart(&mut self, repairs: bool) -> Result<()> {
         let log = self.log.take().unwrap();
         self.reader = None;
+        if self.random.bool() {
+            // Behind an empty segment, recovery has to find out whether the one before it was sealed.
+            log.roll()?;
+        }
         match self.random.u8(..3) {
             0 => drop(self.in_burst("close", || log.close())),
             1 => self.disk = self.disk.killed(),
