@@ -208,11 +208,12 @@ impl StateFile {
             },
             None => return Ok(None),
             Some((contents, true)) if self.is_intact(&contents) => return Ok(None),
-            // Give up nothing that the disk may deliver later.
-            Some((contents, false)) if !self.is_intact(&contents) && !self.marks_compression => {
-                return Err(cannot_read(backend, self.name));
-            }
-            Some((contents, false)) if self.is_intact(&contents) => {
+            Some((contents, false)) if !self.marks_compression => {
+                // Give up only a bad sector that stays, and that has a spare. The disk may deliver all of it later.
+                let found = Some((contents, false));
+                let is_lasting = read()? == found;
+                let usable = found.filter(|it| is_lasting && self.is_intact(&it.0));
+                let contents = usable.ok_or_else(|| cannot_read(backend, self.name))?.0;
                 return Ok(Some(contents));
             }
             Some((contents, _)) => contents,

@@ -256,12 +256,33 @@ impl Run {
             );
         }
         let open = || Log::open_on(disk.clone(), options.clone());
-        let (compressed, opened) = (self.compressed_stores(), self.in_burst("open", open));
-        for name in compressed {
-            assert_ne!(disk.get(&name), Some(Vec::new()), "{name} is erased");
+        if self.random.u8(..8) == 0 {
+            self.open_copies(&options);
         }
+        let opened = self.in_burst("open", open);
         self.log = Some(opened.map_or_else(open, Ok)?);
         Ok(())
+    }
+
+    /// Opens copies of the log in bursts of every short length, because much depends on the read at which one ends.
+    fn open_copies(&mut self, options: &Options) {
+        let bases = Model::bases(&self.disk);
+        let prefix = format!("{}.", bases[bases.len().saturating_sub(2)]);
+        let (compressed, mut ends) = (self.compressed_stores(), Vec::new());
+        for reads in 1..40 {
+            self.steps
+                .push(format!("open a copy, {bases:?}, {reads} reads of {prefix}"));
+            let copy = self.disk.killed();
+            copy.fail_burst(0, reads, &prefix, false);
+            let opened = Log::open_on(copy.clone(), options.clone().compress(false));
+            copy.heal();
+            for name in &compressed {
+                assert_ne!(copy.get(name), Some(Vec::new()), "{name} is erased");
+            }
+            ends.extend(opened.map(|it| it.next_offset()));
+            self.steps.pop();
+        }
+        assert!(ends.iter().all(|&it| it == self.model.next_offset()));
     }
 
     fn truncate_after(&mut self, offset: Offset) -> Result<()> {
