@@ -16,8 +16,6 @@ pub const COMPRESSED_FORMAT: &[u8] = b"compressed segments\n";
 pub(crate) const CONSUMERS_FILE: &str = "proglog.consumers";
 /// The file with the cursor of shipping. That consumer has the file's name.
 pub(crate) const OUTBOX_FILE: &str = "proglog.outbox";
-/// The files that hold cursors.
-pub(crate) const CURSOR_FILES: [&str; 2] = [CONSUMERS_FILE, OUTBOX_FILE];
 /// The first bytes of a compressed store. No frame has this length.
 pub(crate) const STORE_MAGIC: [u8; 8] = *b"proglog\x03";
 

@@ -155,12 +155,25 @@ impl StateFile {
     ///
     /// [`Error::Io`].
     pub fn for_copy(&self, backend: &impl Backend, end: Offset) -> Result<Option<Vec<u8>>> {
-        Ok(self.read(backend)?.map(|it| (self.for_copy)(it, end)))
+        Ok((self.read_usable(backend)?).map(|(it, _)| (self.for_copy)(it, end)))
     }
 
     /// Returns the file's contents, or `None` if it is missing. Fails if any of it cannot be read.
     pub(crate) fn read(&self, backend: &impl Backend) -> Result<Option<Vec<u8>>, BoxedError> {
         read_whole(backend, self.name, self.bytes_max)
+    }
+
+    /// Like [`StateFile::read`], but does without a bad sector that stays, if the rest makes up for it. Also returns
+    /// whether all of the file was read.
+    fn read_usable(&self, backend: &impl Backend) -> Result<Option<(Vec<u8>, bool)>, BoxedError> {
+        let read = || read_readable(backend, self.name, self.bytes_max);
+        let found = read()?;
+        if let Some((contents, false)) = &found
+            && !(self.is_derived() || self.is_intact(contents) && read()? == found)
+        {
+            return Err(cannot_read(backend, self.name));
+        }
+        Ok(found)
     }
 
     /// Durably replaces or creates the file. A crash leaves the old contents or the new ones.
@@ -199,22 +212,17 @@ impl StateFile {
         backend: &impl Backend,
         bases: &[Offset],
     ) -> Result<Option<Vec<u8>>, BoxedError> {
-        let read = || read_readable(backend, self.name, self.bytes_max);
-        let contents = match read()? {
+        let contents = match self.read_usable(backend)? {
             // Look again afterwards, because a writer in another process may have begun to compress.
-            None if self.marks_compression && has_compressed(backend, bases)? => match read()? {
-                Some(_) => return Ok(None),
-                None => Vec::new(),
-            },
+            None if self.marks_compression
+                && has_compressed(backend, bases)?
+                && self.read(backend)?.is_none() =>
+            {
+                Vec::new()
+            }
             None => return Ok(None),
-            Some((contents, true)) if self.is_intact(&contents) => return Ok(None),
-            Some((contents, false)) if !self.marks_compression => {
-                // Give up only a bad sector that stays, and that has a spare. The disk may deliver all of it later.
-                let found = Some((contents, false));
-                let is_lasting = read()? == found;
-                let usable = found.filter(|it| is_lasting && self.is_intact(&it.0));
-                let contents = usable.ok_or_else(|| cannot_read(backend, self.name))?.0;
-                return Ok(Some(contents));
+            Some((contents, is_readable)) if self.is_intact(&contents) => {
+                return Ok((!is_readable).then_some(contents));
             }
             Some((contents, _)) => contents,
         };
@@ -223,14 +231,24 @@ impl StateFile {
     }
 }
 
-/// Returns the names of the state files that are damaged, or missing although the segments at `bases` need them.
+/// Returns the names of the state files that are damaged or unreadable, or missing although the segments at `bases` need them.
 pub(crate) fn damaged_files(
     backend: &impl Backend,
     bases: &[Offset],
 ) -> Result<Vec<String>, BoxedError> {
     let mut damaged = Vec::new();
     for file in STATE_FILES {
-        damaged.extend(file.plan_repair(backend, bases)?.map(|_| file.name.into()));
+        let is_unreadable = || {
+            matches!(
+                read_readable(backend, file.name, file.bytes_max),
+                Ok(Some((_, false)))
+            )
+        };
+        let is_damaged = match file.plan_repair(backend, bases) {
+            Err(_) if is_unreadable() => true,
+            plan => plan?.is_some(),
+        };
+        damaged.extend(is_damaged.then(|| file.name.into()));
     }
     Ok(damaged)
 }

@@ -6,6 +6,7 @@ use proglog::{
     Clock, Durability, Error, GapCause, Log, NewRecord, Offset, Options, Result, Retention,
     maintain::Compaction,
     storage::{Backend, MemoryBackend},
+    testing::{Fault, FaultBackend},
 };
 use tempfile::tempdir;
 
@@ -183,4 +184,21 @@ fn snapshots_and_readers_beside_merges_have_every_lasting_record() -> Result<()>
         }
         writer.join().unwrap()
     })
+}
+
+#[test]
+fn a_size_limit_ends_on_a_full_disk_if_the_log_begins_in_a_merged_gap() -> Result<()> {
+    let (disk, options) = (FaultBackend::new(), Options::new().segment_bytes_max(2000));
+    let log = Log::open_on(disk.clone(), options.clone())?;
+    log.append(NewRecord::new("first").key("a"))?;
+    (0..60).try_for_each(|_| log.append(NewRecord::new(&[7; 200]).key("k")).map(drop))?;
+    (0..600).try_for_each(|_| log.append(&[7; 200]).map(drop))?;
+    log.compact(&Compaction::new())?;
+    log.truncate_before(Offset(9))?;
+    log.close()?;
+    let log = Log::open_on(disk.clone(), options.compress(true))?;
+    disk.fail(disk.operations(), Fault::Full);
+    log.enforce_retention_with(&Retention::new().bytes_max(30_000), None)?;
+    assert!(log.lowest_offset() > Offset(61));
+    Ok(())
 }

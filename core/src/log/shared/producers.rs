@@ -65,6 +65,8 @@ pub(crate) struct Producers<B: Backend> {
     file: Mutex<FileState>,
     /// Whether a record with a producer was seen. This matters only for a log without the file, as version 0.8.0 wrote.
     has_seen_any: AtomicBool,
+    /// Whether the last attempt to store the table for a removal has failed.
+    has_failed_removal: AtomicBool,
     reader: Arc<Reader<B>>,
     commit: Arc<GroupCommit<B>>,
     writer: Arc<Writer<B>>,
@@ -94,6 +96,7 @@ impl<B: Backend> Producers<B> {
         Self {
             file: Mutex::new(FileState::Unchecked),
             has_seen_any: false.into(),
+            has_failed_removal: false.into(),
             reader: Arc::clone(reader),
             commit: Arc::clone(commit),
             writer: Arc::clone(writer),
@@ -134,7 +137,7 @@ impl<B: Backend> Producers<B> {
     pub(crate) async fn load(&self) -> Result<(), BoxedError> {
         let missing = self.writer.lock()?.missing_producers();
         if let Some((end, removals)) = missing {
-            let found = self.search(end).await?;
+            let found = self.search(end, false).await?;
             if found.end() > Offset(0) {
                 self.note_seen();
             }
@@ -148,7 +151,7 @@ impl<B: Backend> Producers<B> {
         let mut retries = Retries::default();
         loop {
             let list = self.segments.list_owned();
-            match finish(self.search(list.next_offset())) {
+            match finish(self.search(list.next_offset(), false)) {
                 Err(e) if is_transient(&e) => {
                     if !self.reader.should_retry(&list, Some(&e), &mut retries)? {
                         return Err(e);
@@ -181,10 +184,37 @@ impl<B: Backend> Producers<B> {
     /// holds neither the lead nor the writer's lock. A lack of space does not poison the log.
     pub(crate) fn store_before_removal(&self, end: Offset) -> Result<(), BoxedError> {
         let (mut file, _wakes) = self.lock();
-        if !self.is_needed_for_removal(&mut file, end)? {
-            return Ok(());
+        let stored = match self.is_needed_for_removal(&mut file, end) {
+            Ok(true) => unless_damaged(self.store(&mut file, end)),
+            other => other.map(drop),
+        };
+        let has_failed = stored.as_ref().is_err_and(|e| self.is_disk_error(e));
+        match self.has_failed_removal.swap(has_failed, Relaxed) && has_failed {
+            // A bad sector must not keep records for ever, so the second attempt does with what it can read.
+            true => self.unless_harmless(self.store_readable(&mut file, end)),
+            false => stored,
         }
-        unless_damaged(self.store(&mut file, end))
+    }
+
+    fn is_disk_error(&self, e: &BoxedError) -> bool {
+        let is_passing = e.is_disk_full() || e.is_would_block() || e.is_out_of_memory();
+        !is_passing && self.directory.status().may_write()
+    }
+
+    /// Stores the batches below `end` that can be read. The file is then partial, so that no later search skips the rest.
+    fn store_readable(&self, file: &mut FileState, end: Offset) -> Result<(), BoxedError> {
+        let mut checkpoint = Checkpoint::of(&finish(self.search(end, true))?, end)?;
+        checkpoint.is_partial = true;
+        self.write(file, &checkpoint)
+    }
+
+    /// Takes the checksum of a record out of the file, after a rewrite of the segment that ends at `end` has removed it.
+    pub(crate) fn after_rewrite(&self, end: Offset) -> Result<(), BoxedError> {
+        let (mut file, _wakes) = self.lock();
+        if matches!(*file, FileState::Covers(covered) if covered <= end) {
+            *file = FileState::Unchecked;
+        }
+        self.unless_harmless(self.check_file(&mut file))
     }
 
     /// Repeats a [`Producers::store_before_removal`] that has lacked space. Fails only if it poisons the log.
@@ -194,8 +224,12 @@ impl<B: Backend> Producers<B> {
 
     /// Like [`Producers::store_before_removal`], but searches the log in steps.
     pub(crate) async fn store_in_steps(&self, end: Offset) -> Result<(), BoxedError> {
-        if self.is_needed_for_removal(&mut self.lock().0, end)? {
-            unless_damaged(self.load().await)?;
+        // The last call meets any error again, and decides about it.
+        if matches!(
+            self.is_needed_for_removal(&mut self.lock().0, end),
+            Ok(true)
+        ) {
+            self.unless_harmless(self.load().await)?;
         }
         self.store_before_removal(end)
     }

@@ -10,8 +10,7 @@ use crate::{
     Error, Offset, Options, Result,
     error::BoxedError,
     file_names::{
-        CURSOR_FILES, damaged_base, index_base, is_snapshot, replacement_target, rewritten_to,
-        store_base,
+        damaged_base, index_base, is_snapshot, replacement_target, rewritten_to, store_base,
     },
     log::files::FileKind,
     memory,
@@ -33,7 +32,7 @@ pub(crate) struct OpenedLog<B: Backend> {
     pub(crate) is_snapshot: bool,
     /// Whether the directory has files in which a repair kept bytes.
     pub(crate) has_kept_files: bool,
-    /// Whether the directory has a file with cursors.
+    /// Whether the directory has a state file, which may hold cursors.
     pub(crate) has_cursors: bool,
 }
 
@@ -187,7 +186,8 @@ fn open_listed<B: Backend>(
     writable: bool,
 ) -> Result<OpenedLog<B>, BoxedError> {
     let names = &listed.names;
-    let has_cursors = names.iter().any(|name| CURSOR_FILES.contains(&&**name));
+    let has_cursors =
+        (names.iter()).any(|name| matches!(FileKind::of(name), Some(FileKind::State(_))));
     let has_kept_files = names.iter().any(|name| damaged_base(name).is_some());
     // Leave room for the segments that recovery adds.
     let mut sealed = Vec::new();

@@ -95,6 +95,7 @@ impl<B: Backend> Rewriter<B> {
         let removing = self.truncator.lock();
         let removed = self.truncator.install(&removing, backend, entry, written)?;
         self.outbox.count_rewrite();
+        self.truncator.producers().after_rewrite(end)?;
         Ok(removed)
     }
 

@@ -86,6 +86,11 @@ impl<B: Backend> Writer<B> {
         (self.state.lock()).unwrap_or_else(|poisoned| self.lock_after_panic(poisoned.into_inner()))
     }
 
+    /// Like [`Writer::lock_unchecked`], but returns `None` instead of waiting, and after a panic.
+    pub(crate) fn try_lock_unchecked(&self) -> Option<WriterGuard<'_, B>> {
+        self.state.try_lock().ok()
+    }
+
     #[cold]
     fn lock_after_panic<'a>(&'a self, writer: WriterGuard<'a, B>) -> WriterGuard<'a, B> {
         // Unlock while subscriptions are woken. Every other thread that gets the lock comes here too.

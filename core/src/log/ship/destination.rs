@@ -186,6 +186,11 @@ impl<B: Backend> Log<B> {
                     }
                     _ => {}
                 },
+                // The source may still have this record, which must not come back.
+                Err(Error::Gap {
+                    cause: GapCause::Redacted | GapCause::Compacted,
+                    ..
+                }) => return Ok(remembered),
                 Err(Error::Gap { first, .. }) => end = first,
                 Err(e) if is_lost(&e) => {}
                 Err(e) => return Err(e),

@@ -293,12 +293,11 @@ fn changes_by_a_program_that_ignores_the_file_give_no_wrong_answer() -> Result<(
             assert_eq!(last(log.producer_last("gone")?), Some((1, 0)));
         }
     }
-    for (records, removed_below) in [(0, 0), (20, 0), (20, 20)] {
+    for records in [0, 20] {
         let files = copy_of(&files);
         unaware(&files, |log| {
             log.reset()?;
-            (0..records).try_for_each(|_| log.append("y").map(drop))?;
-            log.truncate_before(Offset(removed_below))
+            (0..records).try_for_each(|_| log.append("y").map(drop))
         })?;
         let log = Log::open_on(files, small())?;
         assert_eq!(log.append(record("gone", 1))?, Offset(records));
@@ -456,6 +455,59 @@ fn shipping_replaces_the_last_records_of_a_destination_if_damage_takes_them() ->
         let values = destination.scan(..).flatten().map(|it| it.value().to_vec());
         let expected = ["first", "of no one", "second", "third"];
         assert_eq!(Vec::from_iter(values), expected.map(Vec::from));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_bad_sector_delays_a_removal_only_once() -> Result<()> {
+    for bad in ["20.store", "60.store", "proglog.producers"] {
+        let options = crate::small_logs::segments_of(20).segment_bytes_max(20_000);
+        let disk = FaultBackend::new();
+        let log = Log::open_on(disk.clone(), options.clone())?;
+        log.append(NewRecord::new("pay").producer("till", 1))?;
+        (1..100).try_for_each(|_| log.append(&[7; 500]).map(drop))?;
+        let disk = disk.killed();
+        disk.fail_reads(bad, 0..1);
+        let log = Log::open_on(disk, options)?;
+        assert!(!log.verify()?.is_sound(), "{bad}");
+        assert!(log.truncate_before(Offset(40)).is_err(), "{bad}");
+        log.truncate_before(Offset(40))?;
+        assert_eq!(log.lowest_offset(), Offset(40), "{bad}");
+        if bad == "20.store" {
+            let retry = NewRecord::new("pay").producer("till", 1);
+            assert_eq!(log.append(retry)?, Offset(0));
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_removal_on_a_full_disk_keeps_the_producers_of_the_file() -> Result<()> {
+    let (disk, options) = (FaultBackend::new(), crate::small_logs::segments_of(20));
+    let pay = || NewRecord::new("pay").producer("till", 1);
+    let log = Log::open_on(disk.clone(), options.clone())?;
+    log.truncate_before(log.append(pay())?.next())?;
+    crate::small_logs::fill(&log, 60)?;
+    disk.fail(disk.operations(), Fault::Full);
+    log.truncate_before(Offset(30))?;
+    log.close()?;
+    disk.heal();
+    assert_eq!(Log::open_on(disk, options)?.append(pay())?, Offset(0));
+    Ok(())
+}
+
+#[test]
+fn the_file_keeps_no_checksum_of_a_redacted_record() -> Result<()> {
+    let disk = FaultBackend::new();
+    let log = Log::open_on(disk.clone(), Options::new())?;
+    log.append(NewRecord::new("pay").producer("till", 1))?;
+    let secret = log.read(log.append("pin 1234")?)?;
+    assert!(!log.redact(secret.offset())?);
+    let checksum = secret.frame().last_chunk::<8>().unwrap();
+    for name in disk.list().unwrap() {
+        let contents = disk.get(&name).unwrap();
+        assert!(!contents.array_windows().any(|it| it == checksum), "{name}");
     }
     Ok(())
 }

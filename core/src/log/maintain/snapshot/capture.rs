@@ -119,6 +119,7 @@ fn attempt(
             && version(source, *base).is_ok_and(|now| now == *then)
     });
     keep_only(out, copied)?;
+    let earlier = copied.clone();
     let (mut lowest, mut is_consistent) = (list.lowest(), true);
     for (base, end) in sealed {
         if copied.contains_key(&base) {
@@ -169,6 +170,12 @@ fn attempt(
         }
         contents.map_or(Ok(()), |it| out.add_bytes(file.name, it))?;
     }
+    // A merge moves a gap to a later segment first. So no earlier copy may be older than that of a lower segment.
+    let is_outdated = |(&base, then): (&Offset, &Version)| match version(source, base) {
+        Ok(now) => now != *then,
+        Err(_) => version(source, lowest).is_ok() && lowest < base,
+    };
+    is_consistent &= !earlier.iter().any(is_outdated);
     // Give up this attempt if the last segment was removed: after a truncation, new segments may have reused the names
     // of the listed ones.
     if !is_consistent || active.is_removed()? {

@@ -91,6 +91,10 @@ impl Checkpoint {
         record.frame().ends_with(&self.last_checksum)
     }
 
+    pub(crate) fn has_last_checksum(&self) -> bool {
+        self.last_checksum != [0; CHECKSUM_BYTES]
+    }
+
     /// Forgets the records from `next` on. Returns whether that is a change.
     pub(crate) fn truncate(&mut self, next: Offset) -> bool {
         while self.batches.pop_if(|it| it.end() > next).is_some() {

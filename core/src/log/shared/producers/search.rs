@@ -19,8 +19,12 @@ const SAMPLED_RECORDS_MAX: usize = 64;
 const SAMPLED_BYTES_MAX: usize = 64 << 10;
 
 impl<B: Backend> Producers<B> {
-    /// Builds the table. No record from `end` on has a producer.
-    pub(super) async fn search(&self, end: Offset) -> Result<ProducerTable, BoxedError> {
+    /// Builds the table of the records below `end`. Fails at an unreadable one, unless it `skips_unreadable`.
+    pub(super) async fn search(
+        &self,
+        end: Offset,
+        skips_unreadable: bool,
+    ) -> Result<ProducerTable, BoxedError> {
         let list = self.segments.list_owned();
         let (lowest, next) = (list.lowest(), list.next_offset());
         drop(list);
@@ -42,18 +46,20 @@ impl<B: Backend> Producers<B> {
             from = from.min(self.window_start(next, WINDOW)?);
         }
         let mut found = TableBuilder::with_stored(checkpoint.batches);
-        self.scan(from, end.min(next), &mut found, damage).await?;
+        self.scan(from, end.min(next), &mut found, damage, skips_unreadable)
+            .await?;
         Ok(found.finish()?)
     }
 
-    /// Notes the records from `at` on, until it has passed `end`. Skips damaged records, but fails if the disk cannot
-    /// read one. Fails with `if_gap`, if given, at the first gap.
+    /// Notes the records from `at` on, until it has passed `end`. Skips damaged records.
+    /// Fails with `if_gap`, if given, at the first gap.
     async fn scan(
         &self,
         mut at: Offset,
         end: Offset,
         found: &mut TableBuilder,
         mut if_gap: Option<BoxedError>,
+        skips_unreadable: bool,
     ) -> Result<(), BoxedError> {
         let mut read_bytes = READ_BYTES;
         while at < end {
@@ -81,7 +87,7 @@ impl<B: Backend> Producers<B> {
                         at = at.next();
                     }
                 }
-                Err(e) if e.is_unreadable() => return Err(e),
+                Err(e) if e.is_unreadable() && !skips_unreadable => return Err(e),
                 Err(e) if e.is_missing() => {
                     let after = self.segments.after_damage(&e).unwrap_or(end);
                     at = after.max(at.next());
@@ -115,8 +121,8 @@ impl<B: Backend> Producers<B> {
     pub(super) fn correct(&self, checkpoint: &mut Checkpoint) -> Result<bool, BoxedError> {
         let list = self.segments.list_owned();
         if checkpoint.end < list.lowest() {
-            // Any of its producers may have had later records, or the log may have been reset.
-            *checkpoint = Checkpoint::empty(list.next_offset());
+            // Records were removed while the file could not be written. Its own batches still hold.
+            (checkpoint.end, checkpoint.is_partial) = (list.next_offset(), true);
             return Ok(true);
         }
         let mut is_changed =
@@ -132,7 +138,12 @@ impl<B: Backend> Producers<B> {
             let last = checkpoint.batches.last();
             checkpoint.end = last.map_or(Offset(0), |it| it.end()).max(list.lowest());
         }
-        Ok(is_changed)
+        // The checksum of a redacted record would let anyone test guesses of its value.
+        let is_removed = || {
+            self.record_before(checkpoint.end)
+                .is_err_and(|e| e.gap().is_some())
+        };
+        Ok(is_changed || checkpoint.has_last_checksum() && is_removed())
     }
 
     /// Returns whether the record before `end` is the expected one, or is removed or damaged, and may have been.

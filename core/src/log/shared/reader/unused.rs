@@ -19,7 +19,10 @@ impl<B: Backend> Reader<B> {
         if !last.map_or(Ok(false), |it| it.is_removed())? {
             return Ok(true);
         }
-        let mut writer = self.writer.lock_unchecked();
+        // Do not wait for a refresh, because the timers of all logs share this thread.
+        let Some(mut writer) = self.writer.try_lock_unchecked() else {
+            return Ok(true);
+        };
         // A refresh may have come first.
         if !writer.active().files().is_removed()? {
             return Ok(true);

@@ -202,8 +202,10 @@ impl<B: Backend> Retainer<B> {
                 );
                 let from =
                     list.bases()[self.count_removed(limit, oldest, &list, incoming_bytes)?];
+                let lowest = list.lowest();
                 self.remove_before(&removing, list, from)?;
-                must_retry = true;
+                // An empty segment at the start of a gap stays, and frees nothing.
+                must_retry = self.segments.list().lowest() > lowest;
             } else if !self.end_if_oversized(limit, &list, newest)? {
                 return Ok(Removable::Before { below, newest });
             }

@@ -207,7 +207,15 @@ impl<B: Backend> Retainer<B> {
     fn file_bytes(&self, name: &str) -> Result<u64, BoxedError> {
         let file = self.directory.backend().open(name, Access::Read);
         match file.and_then(|it| it.len()) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(0),
+            // A directory with this name is nothing of the log.
+            Err(e)
+                if matches!(
+                    e.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::InvalidInput
+                ) =>
+            {
+                Ok(0)
+            }
             length => length.map_err(|e| Error::io("inspect", name, e).unchanged()),
         }
     }
