@@ -185,6 +185,7 @@ impl<'a> Commit<'a> {
 
     fn store(&mut self, engine: &dyn Engine, append: &Append<'_>) -> Outcome<Range<Offset>> {
         let (view, mut options) = (self.locked.log.view(), append.options);
+        options.copied |= self.locked.writer.policy.knows_producer_of(append);
         self.locked.settle(engine)?;
         let wanted = self.durability(append, engine);
         let defers_sync = self.shares_sync && wanted == Durability::Synced;

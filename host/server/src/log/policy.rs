@@ -102,6 +102,11 @@ pub(crate) trait Policy: Send {
     /// Called at the start of each commit, except for commits through the journal.
     fn begin_commit(&mut self) {}
 
+    /// Returns whether [`Policy::check`] alone decides if these records are a retry, so that the engine must not.
+    fn knows_producer_of(&self, _: &Append<'_>) -> bool {
+        false
+    }
+
     /// Returns `None` for a new append, the answer to a retry, or an error to refuse it. Fails with `Busy` if it needs an
     /// engine and has none.
     fn check(

@@ -27,7 +27,7 @@ use crate::{
     metadata::{
         checkpoint::{self, Checkpoint},
         positions,
-        state::{Effect, NO_HEADERS, State},
+        state::{Effect, NO_HEADERS, State, record_sender},
     },
 };
 
@@ -186,6 +186,14 @@ impl Policy for RootPolicy {
             true => Ok(None),
             false => Ok(state.check_records(append.records)?.map(Appended::at)),
         }
+    }
+
+    /// The log's own file may still have records that damage has taken, whereas clients get their sequence from the state.
+    fn knows_producer_of(&self, append: &Append<'_>) -> bool {
+        let producer = append.records.first().and_then(|it| it.producer);
+        self.settings.home.backend.path().is_some()
+            && (self.checkpoint.as_ref().zip(producer))
+                .is_some_and(|(it, producer)| it.state.last(&record_sender(producer.id)).is_some())
     }
 
     fn apply(&mut self, append: &Append<'_>, offsets: Range<Offset>) -> Appended {
