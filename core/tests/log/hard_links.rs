@@ -167,7 +167,10 @@ fn a_cut_of_a_shared_segment_needs_space_only_for_what_stays() -> Result<()> {
     let directory = stopped(6, Durability::Synced, true)?;
     let copy = linked(&directory, "");
     let before = contents(&copy);
-    let log = Log::open_on(NearlyFull(FsBackend::open(&directory)?, 60), segments_of(4))?;
+    // Opening copies the last segment, which is half as large as the first.
+    let room = fs::metadata(copy.path().join("4.store")).unwrap().len();
+    let disk = NearlyFull(FsBackend::open(&directory)?, room);
+    let log = Log::open_on(disk, segments_of(4))?;
     log.truncate_after(Offset(0))?;
     assert_eq!(log.append("new")?, Offset(1));
     assert!(contents(&copy) == before);

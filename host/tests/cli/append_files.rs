@@ -392,8 +392,9 @@ fn misleading_names_and_copies_double_no_line() {
         );
         assert!(exit == 2 && told.contains("twice"), "{told}");
         assert_eq!(log.all(&[]), b"1\n2\n3\n4\n5\n", "{parts:?}");
-        let redacted = run(log.verb("redact", &[&"4"]), b"");
-        assert!(stderr(&redacted).contains("also remove it at the source"));
+        run(log.verb("redact", &[&"4"]), b"");
+        resume();
+        assert_eq!(log.all(&[]), b"1\n2\n3\n4\n", "{parts:?}");
     }
 }
 
