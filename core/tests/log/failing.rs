@@ -340,3 +340,32 @@ fn a_read_after_a_failed_truncation_makes_no_damage() -> Result<()> {
     }
     Ok(())
 }
+
+/// The index proves nothing: it may be on another part of the disk, or in the page cache.
+#[test]
+fn a_repair_keeps_a_store_of_which_the_disk_delivers_nothing() -> Result<()> {
+    let disk = FaultBackend::new();
+    let log = Log::open_on(disk.clone(), Options::new())?;
+    log.append_batch([&[7_u8; 5000]; 3])?;
+    log.close()?;
+    let before = disk.get("0.store");
+    disk.fail_burst(0, u64::MAX, "0.store", false);
+    let refusal = Log::repair_on(disk.clone(), Options::new()).unwrap_err();
+    assert!(refusal.to_string().contains("empty this file"), "{refusal}");
+    disk.heal();
+    assert_eq!(disk.get("0.store"), before);
+
+    disk.open("0.store", Access::Write)
+        .unwrap()
+        .set_len(0)
+        .unwrap();
+    assert_eq!(
+        Log::repair_on(disk.clone(), Options::new())?.offsets_lost(),
+        3
+    );
+    assert_eq!(
+        Log::open_on(disk, Options::new())?.append("new")?,
+        Offset(3)
+    );
+    Ok(())
+}

@@ -11,9 +11,9 @@ use crate::storage::{FileAccess, FsBackend};
 use crate::{
     Damaged, Error, Gap, GapCause, Log, Offset, Options, Result,
     error::BoxedError,
-    file_names::{damaged_name, index_name, store_name},
+    file_names::{damaged_name, store_name},
     log::{
-        files::{damaged_files, read_whole, repair_files},
+        files::{damaged_files, repair_files},
         shared::recover::{Listing, OpenedLog, open_to_inspect, open_to_write},
     },
     memory,
@@ -22,7 +22,7 @@ use crate::{
         GAP_ENTRIES_MAX, Place, Rewritten, Segment, create_gap_segment, keep_ranges, sync_directory,
     },
     steps::finish,
-    storage::{Access, Backend, compressed::Compressed},
+    storage::{Access, Backend, BackendFile, compressed::Compressed},
 };
 
 /// The changes that a repair made, or would make.
@@ -146,7 +146,7 @@ impl Log<FsBackend> {
     /// file system without sparse files, it needs room for two.
     ///
     /// Records that the disk cannot read are given up only if every pass misses the same ones, and the disk delivers
-    /// something else of their segment. Otherwise the repair fails.
+    /// another part of their store. Otherwise the repair fails.
     ///
     /// A crash leaves each segment either as it was or repaired. Run the repair again after a crash.
     ///
@@ -437,17 +437,25 @@ impl<'a, B: Backend> Repairing<'a, B> {
         if found.damage.is_empty() {
             return Ok(found);
         }
-        // Unless something of the segment can be read, the disk may only be missing for a while.
+        // Unless something of the store can be read, the disk may only be missing for a while.
         let is_unreadable = |it: &Damage| it.reason == Damaged::Unreadable;
-        if found.records == 0
-            && found.damage.iter().any(is_unreadable)
-            && !read_whole(self.backend, &index_name(base), 1).is_ok_and(|it| it > Some(Vec::new()))
-        {
-            let why = "the disk delivers nothing of this segment; try again, or remove its two files to give it up";
+        if found.records == 0 && found.damage.iter().any(is_unreadable) && !self.delivers(base) {
+            let why = "the disk delivers nothing of it; try again, or empty this file to give up its records";
             return Err(self.cannot_read(base, why));
         }
         self.require_same(&found, &verify()?.damage)?;
         Ok(found)
+    }
+
+    /// Returns whether the disk delivers the first or the last byte of a store.
+    fn delivers(&self, base: Offset) -> bool {
+        (self.backend.open(&store_name(base), Access::Read)).is_ok_and(|store| {
+            let last = store.len().unwrap_or(0).saturating_sub(1);
+            (store
+                .read_at(&mut [0], 0)
+                .or_else(|_| store.read_at(&mut [0], last)))
+            .is_ok()
+        })
     }
 
     /// Fails if a second scan has found other damage, because the disk's failures then come and go.
