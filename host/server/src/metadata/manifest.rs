@@ -20,7 +20,7 @@ use proglog_engine::home::STREAMS;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::relisting::{Relisting, add_stream, amend};
-use self::snapshot::Snapshot;
+use self::snapshot::{FailedRead, Snapshot};
 use super::{checkpoint, lost, summary};
 use crate::{Error, ErrorKind, Home, Result, hash, metrics::METRICS, storage::home::CONFIG_FILE};
 
@@ -111,7 +111,8 @@ pub(crate) fn path_in(log: &str, file: &str) -> String {
 /// Returns what a snapshot or one of its streams lacks, or `None` if the directory has no manifest to tell that.
 pub(crate) fn lacks(home: &Home) -> Result<Option<Lacks>> {
     Ok(Snapshot::open(home)?.map(|(snapshot, mut manifest)| {
-        let (mut lacks, is_lost) = (snapshot.lacks(&manifest), manifest.logs.is_empty());
+        let mut lacks = snapshot.lacks(&manifest, &FailedRead::default());
+        let is_lost = manifest.logs.is_empty();
         (manifest.lacked).retain(|it, _| is_lost || snapshot.includes(it));
         lacks.append(&mut manifest.lacked);
         lacks

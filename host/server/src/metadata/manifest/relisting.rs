@@ -4,7 +4,9 @@
 
 use std::path::Path;
 
-use super::{FILE, Lacks, Manifest, Snapshot, earlier_lacks, path_in, snapshot::Stores};
+use super::{
+    FILE, FailedRead, Lacks, Manifest, Snapshot, earlier_lacks, path_in, snapshot::Stores,
+};
 use crate::{EngineKind, Home, Result, storage::files};
 
 /// Renews a snapshot's manifest when it is dropped, after a command has acted as its server.
@@ -69,8 +71,11 @@ impl Change {
     /// Durably records the losses that the change could hide.
     fn begin(snapshot: Snapshot, mut manifest: Manifest) -> Result<Self> {
         manifest.outdated = snapshot.outdated(&manifest)?;
+        let failure = FailedRead::default();
+        let lacks = snapshot.lacks(&manifest, &failure);
+        failure.check()?;
         let mut change = Self {
-            lacks: snapshot.lacks(&manifest),
+            lacks,
             outdated_stores: snapshot.stores_among(&manifest.outdated)?,
             snapshot,
             manifest,
@@ -112,6 +117,41 @@ mod tests {
     use std::fs;
 
     use super::{super::outdated, *};
+
+    #[test]
+    fn a_failed_read_is_not_recorded_as_a_loss() {
+        let root = tempfile::tempdir().unwrap();
+        let home = Home::directory(EngineKind::Native, root.path());
+        let log = proglog::Log::open(&root, proglog::Options::new()).unwrap();
+        log.consumer("c").unwrap().commit().unwrap();
+        log.close().unwrap();
+        Manifest::default().write_to(&home).unwrap();
+        let file = root.path().join("proglog.consumers");
+        let content = fs::read(&file).unwrap();
+        // Reading a directory fails.
+        fs::remove_file(&file).unwrap();
+        fs::create_dir(&file).unwrap();
+        assert!(amend(root.path(), false, || ()).is_err());
+        fs::remove_dir(&file).unwrap();
+        fs::write(&file, content).unwrap();
+        assert_eq!(super::super::lacks(&home).unwrap(), Some(Lacks::new()));
+    }
+
+    #[test]
+    fn a_snapshot_lacks_the_records_below_its_listed_end() {
+        let root = tempfile::tempdir().unwrap();
+        let home = Home::directory(EngineKind::Native, root.path());
+        let log = proglog::Log::open(&root, proglog::Options::new()).unwrap();
+        log.append("a").unwrap();
+        log.close().unwrap();
+        Manifest::default().write_to(&home).unwrap();
+        for name in ["0.store", "0.index"] {
+            let file = root.path().join(name);
+            fs::write(&file, vec![0; fs::read(&file).unwrap().len()]).unwrap();
+        }
+        let lacks = super::super::lacks(&home).unwrap().unwrap();
+        assert_eq!(lacks[""], "the log lacks the records from offset 0 on");
+    }
 
     #[test]
     fn an_outdated_store_becomes_current_if_a_change_writes_to_it() {

@@ -1,15 +1,16 @@
 //! Compares the files in a snapshot's directory with its manifest.
 
 use std::{
-    cell::LazyCell,
+    cell::{LazyCell, OnceCell},
     collections::{BTreeMap, BTreeSet},
+    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use percent_encoding::percent_decode_str;
 use proglog::{
-    Offset,
+    Damaged, Offset,
     embed::{FileKind, has_manifest_checksum, system::entry_path},
     format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name},
     report::Report,
@@ -18,7 +19,7 @@ use proglog_engine::home::STREAMS;
 
 use super::{FILE, Lacks, ListedLog, Manifest, Outdated, SIGN, path_in};
 use crate::{
-    EngineKind, Home, Result, hash,
+    EngineKind, Error, Home, Result, hash,
     limits::blocking,
     metadata::{checkpoint, lost, summary},
     storage::{
@@ -35,6 +36,20 @@ use crate::{
 const READ_AT_ONCE: usize = 4;
 
 pub(super) type Stores = BTreeSet<(String, String, u64)>;
+
+/// The first failed read of a comparison. Its result must then not be stored, because the disk may deliver later.
+#[derive(Default)]
+pub(super) struct FailedRead(OnceCell<Error>);
+
+impl FailedRead {
+    pub(super) fn check(self) -> Result<()> {
+        self.0.into_inner().map_or(Ok(()), Err)
+    }
+
+    fn note(&self, file: &Path, error: &io::Error) {
+        self.0.get_or_init(|| failed("read", file, error));
+    }
+}
 
 /// A directory that may be a snapshot. Its logs go by the keys of [`Lacks`].
 pub(super) struct Snapshot {
@@ -101,18 +116,20 @@ impl Snapshot {
             let end = log.and_then(|it| it.next_offset()).ok();
             (self.sizes(&name), end, name)
         });
+        let failure = FailedRead::default();
         for (sizes, end, name) in found {
             manifest.logs.remove(&name);
-            manifest.add(&name, sizes?, end, |it| self.content(&name, it));
+            manifest.add(&name, sizes?, end, |it| self.content(&name, it, &failure));
         }
+        failure.check()?;
         self.store(manifest)
     }
 
-    /// Returns what the manifest lists, but the directory lacks.
-    pub(super) fn lacks(&self, manifest: &Manifest) -> Lacks {
+    /// Returns what the manifest lists, but the directory lacks or cannot read.
+    pub(super) fn lacks(&self, manifest: &Manifest, failure: &FailedRead) -> Lacks {
         let logs = manifest.logs.iter().filter(|it| self.includes(it.0));
         let lacks = logs.filter_map(|(name, listed)| {
-            let lack = self.lack_of(name, listed)?;
+            let lack = self.lack_of(name, listed, failure)?;
             let sentence = match &*percent_decode_str(name).decode_utf8_lossy() {
                 "" if manifest.logs.len() == 1 => format!("the log {lack}"),
                 "" => format!("the log at / {lack}"),
@@ -123,15 +140,26 @@ impl Snapshot {
         lacks.collect()
     }
 
-    fn lack_of(&self, log: &str, listed: &ListedLog) -> Option<String> {
+    fn lack_of(&self, log: &str, listed: &ListedLog, failure: &FailedRead) -> Option<String> {
         if !self.has_log(log) {
             return Some("is missing".to_owned());
         }
         let path = self.path_of(log);
+        let note_unreadable = |report: &Report| {
+            if report.damage().any(|it| it.reason == Damaged::Unreadable) {
+                failure.note(
+                    &path,
+                    &io::Error::other("the disk does not deliver some records"),
+                );
+            }
+        };
         // A segment also shrinks if the library or an earlier release redacts in it, and a compaction merges segments.
         let has_records = LazyCell::new(|| {
             self.disk.inspect_log(&path).is_ok_and(|it| {
-                let is_sound = |it: Report| it.damage().next().is_none();
+                let is_sound = |it: Report| {
+                    note_unreadable(&it);
+                    it.damage().next().is_none()
+                };
                 it.next_offset().ok() >= listed.end && it.verify().is_ok_and(is_sound)
             })
         });
@@ -156,7 +184,8 @@ impl Snapshot {
             None => *has_records,
         };
         let was_redacted = || {
-            (self.content(log, checkpoint::FILE)).is_some_and(|it| Some(hash(&it)) != listed.state)
+            (self.content(log, checkpoint::FILE, failure))
+                .is_some_and(|it| Some(hash(&it)) != listed.state)
         };
         let lack = |(name, &bytes): (&String, &u64)| match (
             FileKind::of(name),
@@ -166,14 +195,23 @@ impl Snapshot {
             (_, None) if name == summary::FILE && was_redacted() => None,
             (_, None) => Some(name.clone()),
             (Some(FileKind::State(file)), Some(_)) => {
-                let found = self.content(log, name).zip(listed.digests.get(name));
+                let found = self
+                    .content(log, name, failure)
+                    .zip(listed.digests.get(name));
                 let is_listed = found.is_some_and(|(it, &digest)| file.is_as_listed(&it, digest));
                 (!is_listed).then(|| format!("an intact {name}"))
             }
             (_, Some(it)) => (it < bytes && !is_intact(name)).then(|| format!("the end of {name}")),
         };
         let lacking = Vec::from_iter(listed.files.iter().filter_map(lack));
-        (!lacking.is_empty()).then(|| format!("lacks {}", lacking.join(", ")))
+        if !lacking.is_empty() {
+            return Some(format!("lacks {}", lacking.join(", ")));
+        }
+        // A store can have its listed size, and still end in bytes that are no records.
+        let (end, found) = (listed.end?, self.disk.inspect_log(&path).ok()?);
+        let next = found.next_offset().ok().filter(|&it| it < end)?;
+        note_unreadable(&found.recovery_report().unwrap_or_default());
+        Some(format!("lacks the records from offset {next} on"))
     }
 
     /// Returns nothing if the manifest is lost.
@@ -245,8 +283,12 @@ impl Snapshot {
         self.disk.identity(&self.path_of(log).join(file)).is_some()
     }
 
-    fn content(&self, log: &str, file: &str) -> Option<Vec<u8>> {
-        self.disk.read(&self.path_of(log).join(file)).ok()
+    fn content(&self, log: &str, file: &str, failure: &FailedRead) -> Option<Vec<u8>> {
+        let path = self.path_of(log).join(file);
+        match self.disk.read(&path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => None,
+            read => read.inspect_err(|e| failure.note(&path, e)).ok(),
+        }
     }
 
     fn sizes(&self, log: &str) -> Result<BTreeMap<String, u64>> {
