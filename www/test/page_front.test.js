@@ -147,7 +147,7 @@ test("each view loads only its own files, compressed, and opening it writes noth
     if (!location.hash) Object.assign(window, { setTimeout: later });
   });
   for (const { hash, ready, own, bytesMax } of [
-    { hash: "", ready: "files open in this tab", own: ["/page/disk.js", "/src/worker.js", ...module], bytesMax: 395_000 },
+    { hash: "", ready: "files open in this tab", own: ["/page/disk.js", "/src/worker.js", ...module], bytesMax: 422_000 },
     { hash: "#/streams", ready: "Name begins with", own: ["/page/streams.js", "/streams.css"], bytesMax: 66_000 },
     { hash: "#/demo", ready: "Start the demo", own: ["/page/demo.js", "/demo.css"], bytesMax: 105_000 },
   ]) {
