@@ -183,7 +183,7 @@ pub mod embed {
         log::{
             AgeClock, Claims, CommitBatching, ExternalSync, FileKind, HistorySource, LastBatches,
             MANIFEST_FILE, MANIFEST_SIGN, Progress, ReadHistory, STATE_FILES, ScanTruncation,
-            Sequencer, StateFile, has_manifest_checksum, offset_after_removal,
+            Sequencer, StateFile, consumer_error, has_manifest_checksum,
         },
         segment::{Extension, LogEnd},
         storage::compressed::Compressed,

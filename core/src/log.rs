@@ -63,7 +63,7 @@ pub use self::{
 #[cfg(feature = "stream")]
 pub use self::{consume::ConsumerStream, subscribe::SubscriptionStream};
 pub use self::{
-    consume::{Consumer, offset_after_removal},
+    consume::{Consumer, consumer_error},
     files::{FileKind, STATE_FILES, StateFile},
     history::{HistorySource, ReadHistory, ScanTruncation},
     maintain::{

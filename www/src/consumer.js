@@ -6,6 +6,9 @@ import { ProglogError } from "./error.js";
 import { checksumOf } from "./position.js";
 import { Reader } from "./reader.js";
 
+/** How the module describes a record that the disk has failed to deliver. */
+const UNREADABLE = "the disk cannot read its bytes";
+
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
 /** @typedef {import("./reader.js").Call} Call */
 /** @typedef {(name: string) => Promise<(() => void) | undefined>} Lock returns a function that unlocks the name, or undefined if it is in use */
@@ -99,8 +102,8 @@ export class Consumer extends Closable {
    *
    * @returns {Promise<LogRecord | undefined>}
    * @throws {ProglogError} "OffsetOutOfRange" if unread records were removed, or, without `onTruncate`, if records that
-   *   it has passed were truncated; "Corrupt" at a damaged record; "Locked" if another tab took the name while this page
-   *   was frozen
+   *   it has passed were truncated; "Corrupt" at a damaged record; "Io" if the disk does not deliver the record;
+   *   "Locked" if another tab took the name while this page was frozen
    */
   async tryNext() {
     this.#checkOpen();
@@ -181,6 +184,8 @@ export class Consumer extends Closable {
       return await this.#reader.read(waits);
     } catch (error) {
       if (!(error instanceof ProglogError && error.kind === "Corrupt")) throw error;
+      // The record may be intact, and a queue would remove it after the next commit.
+      if (error.message.includes(UNREADABLE)) throw new ProglogError("Io", `${error.message}; read again, or seek past it`);
       const { next, moves } = this.#reader;
       const damaged = await this.#log.queue.read((call) => call("findDamaged", next));
       if (damaged !== undefined && moves === this.#reader.moves) this.#reader.moveTo(damaged + 1n);

@@ -368,6 +368,24 @@ test("on a full disk, retention keeps buffered records, and succeeds after a fai
   await assert.rejects(log.close(), { kind: "Poisoned" });
 });
 
+test("a consumer stays at a record that the disk does not deliver", async () => {
+  const directory = join(scratch.path, "unreadable");
+  const first = await Log.open(directory);
+  await first.appendBatch(["a", "b"]);
+  await first.close();
+  const log = await Log.open(directory);
+  const consumer = await log.consumer("c");
+  mock.method(fs, "readSync", () => {
+    throw Object.assign(new Error("broken"), { code: "EIO" });
+  });
+  syncBuiltinESMExports();
+  await assert.rejects(consumer.tryNext(), { kind: "Io", message: /read again, or seek past it/ });
+  mock.restoreAll();
+  syncBuiltinESMExports();
+  assert.equal((await consumer.tryNext())?.offset, 0n);
+  await log.close();
+});
+
 test("a disk that is full, or fails, or a module that does, is told by kind, and nothing acknowledged is lost", async () => {
   const directory = join(scratch.path, "failing");
   const failures = [

@@ -2,12 +2,13 @@
 
 #[cfg(not(target_family = "wasm"))]
 use std::time::Duration;
-use std::{fmt, sync::Arc};
+use std::{fmt, io, sync::Arc};
 
 use super::shared::{Shared, consumers::Progress};
 use crate::{
     Error, Log, Next, Offset, Result, Subscription,
     error::BoxedError,
+    file_names::store_name,
     report::ConsumerSummary,
     storage::{Backend, DefaultBackend},
 };
@@ -27,6 +28,9 @@ use crate::{Position, Retention};
 ///   The consumer continues there. If a crash has interrupted the truncation, some of these records may come again.
 /// * [`Error::OffsetOutOfRange`]: retention or [`Log::truncate_before`] has removed records that it had not read. The
 ///   consumer continues at `lowest`.
+///
+/// It does not pass a record that the disk fails to deliver. It returns [`Error::Io`], and the next call tries again. To
+/// give up such a record, [seek](Self::seek) past it or repair the log.
 ///
 /// Dropping a consumer frees its name, and commits nothing. A consumer does not keep its log open.
 pub struct Consumer<B: Backend = DefaultBackend> {
@@ -187,7 +191,7 @@ impl<B: Backend> Consumer<B> {
     /// Those listed at [`Consumer`], and those of [`Subscription::try_next`].
     #[inline]
     pub fn try_next(&mut self) -> Result<Next> {
-        (self.subscription.try_next()).inspect_err(|e| self.subscription.continue_after(e))
+        (self.subscription.try_next()).map_err(|e| self.subscription.continue_after(e))
     }
 
     /// Returns the next record. Waits until it is appended, but no longer than `timeout`.
@@ -199,7 +203,7 @@ impl<B: Backend> Consumer<B> {
     #[inline]
     pub fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
         let found = self.subscription.next_timeout(timeout);
-        found.inspect_err(|e| self.subscription.continue_after(e))
+        found.map_err(|e| self.subscription.continue_after(e))
     }
 
     /// Stores the consumer's offset, so that the records returned so far do not come again. It is on stable storage when
@@ -230,10 +234,12 @@ impl<B: Backend> Consumer<B> {
 
 impl<B: Backend> Subscription<B> {
     #[cold]
-    fn continue_after(&mut self, error: &Error) {
-        if let Some(offset) = offset_after_removal(error) {
+    fn continue_after(&mut self, error: Error) -> Error {
+        let (error, next) = consumer_error(error);
+        if let Some(offset) = next {
             self.continue_at(offset);
         }
+        error
     }
 
     fn commit_as(&mut self, name: &str) -> Result<()> {
@@ -251,13 +257,25 @@ impl<B: Backend> Subscription<B> {
     }
 }
 
-/// Returns the offset at which a consumer continues, if `error` tells it that records were removed.
+/// Takes the error of a consumer's subscription. Returns the consumer's error, and the offset at which it continues if
+/// that is not the subscription's.
 #[must_use]
-pub fn offset_after_removal(error: &Error) -> Option<Offset> {
-    match *error {
-        Error::Truncated { next, .. } => Some(next),
-        Error::OffsetOutOfRange { lowest, .. } => Some(lowest),
-        _ => None,
+pub fn consumer_error(error: Error) -> (Error, Option<Offset>) {
+    match error {
+        Error::Truncated { next, .. } | Error::OffsetOutOfRange { lowest: next, .. } => {
+            (error, Some(next))
+        }
+        // The record may be intact, and a queue would remove it after the next commit.
+        Error::Corrupt {
+            segment, offset, ..
+        } if error.is_unreadable() => {
+            let why = format!(
+                "the disk does not deliver the record at offset {offset}; try again, or repair the log to give it up"
+            );
+            let error = Error::io("read", store_name(segment), io::Error::other(why));
+            (error.into(), Some(offset))
+        }
+        _ => (error, None),
     }
 }
 
@@ -268,7 +286,7 @@ impl<B: Backend> Iterator for Consumer<B> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        Some((self.subscription.next()?).inspect_err(|e| self.subscription.continue_after(e)))
+        Some((self.subscription.next()?).map_err(|e| self.subscription.continue_after(e)))
     }
 }
 
@@ -357,10 +375,7 @@ mod stream {
             context: &mut Context<'_>,
         ) -> Poll<Option<Self::Item>> {
             let found = ready!(Pin::new(&mut self.stream).poll_next(context));
-            if let Some(Err(e)) = &found {
-                self.stream.subscription().continue_after(e);
-            }
-            Poll::Ready(found)
+            Poll::Ready(found).map_err(|e| self.stream.subscription().continue_after(e))
         }
     }
 

@@ -459,3 +459,22 @@ fn disk_with_ten_consumers(change: impl FnOnce(&mut Vec<u8>)) -> Result<FaultBac
     (file.set_len(0).and_then(|()| file.write_at(&contents, 0))).unwrap();
     Ok(disk)
 }
+
+/// A queue removes what its consumers have passed.
+#[test]
+fn a_consumer_stays_at_a_record_that_the_disk_does_not_deliver() -> Result<()> {
+    let (disk, log) = log_of(5, queue())?;
+    log.close()?;
+    let log = Log::open_on(disk.clone(), queue())?;
+    let mut consumer = log.consumer("c")?;
+    disk.fail_burst(0, u64::MAX, "0.store", false);
+    for _ in 0..3 {
+        assert!(has_kind(&consumer.try_next(), io::ErrorKind::Other));
+        consumer.commit()?;
+        assert_eq!(listed(&log)?, "c 0");
+    }
+    disk.heal();
+    commit_after(&mut consumer, 5)?;
+    assert_eq!(listed(&log)?, "c 5");
+    Ok(())
+}

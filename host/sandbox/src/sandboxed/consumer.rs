@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use proglog::{
-    Error, Next, Offset, Record, Result, embed::offset_after_removal, report::ConsumerSummary,
+    Error, Next, Offset, Record, Result, embed::consumer_error, report::ConsumerSummary,
 };
 
 use super::{Log, Subscription};
@@ -56,7 +56,7 @@ impl Consumer {
     /// Those of [`proglog::Consumer::try_next`].
     #[inline]
     pub fn try_next(&mut self) -> Result<Next> {
-        (self.subscription.try_next()).inspect_err(|e| self.subscription.continue_after(e))
+        (self.subscription.try_next()).map_err(|e| self.subscription.continue_after(e))
     }
 
     /// Waits for the next record, like [`proglog::Consumer::next_timeout`].
@@ -66,7 +66,7 @@ impl Consumer {
     /// Those of [`proglog::Consumer::try_next`].
     pub fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
         let found = self.subscription.next_timeout(timeout);
-        found.inspect_err(|e| self.subscription.continue_after(e))
+        found.map_err(|e| self.subscription.continue_after(e))
     }
 
     /// Durably stores the consumer's offset, like [`proglog::Consumer::commit`]. Other calls wait for its sync.
@@ -92,10 +92,12 @@ impl Consumer {
 
 impl Subscription {
     #[cold]
-    fn continue_after(&mut self, error: &Error) {
-        if let Some(offset) = offset_after_removal(error) {
+    fn continue_after(&mut self, error: Error) -> Error {
+        let (error, next) = consumer_error(error);
+        if let Some(offset) = next {
             self.0.continue_at(offset);
         }
+        error
     }
 }
 
@@ -104,7 +106,7 @@ impl Iterator for Consumer {
     type Item = Result<Record>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        Some((self.subscription.next()?).inspect_err(|e| self.subscription.continue_after(e)))
+        Some((self.subscription.next()?).map_err(|e| self.subscription.continue_after(e)))
     }
 }
 
@@ -176,10 +178,7 @@ mod stream {
             context: &mut Context<'_>,
         ) -> Poll<Option<Self::Item>> {
             let found = ready!(Pin::new(&mut self.stream).poll_next(context));
-            if let Some(Err(e)) = &found {
-                self.stream.subscription().continue_after(e);
-            }
-            Poll::Ready(found)
+            Poll::Ready(found).map_err(|e| self.stream.subscription().continue_after(e))
         }
     }
 }
