@@ -95,8 +95,7 @@ macro_rules! tests_of {
                         )
                     }
                     70..75 => format!("{:?}", log.first_since(random.u64(..1000 + step * 11))),
-                    75..80 => format!("{:?}", log.redact(offset)),
-                    80..83 => format!("{:?}", log.compact(&Compaction::new().now_ms(5000))),
+                    75..83 => format!("{:?}", log.redact(offset)),
                     83..86 => {
                         let last = next.0.saturating_sub(random.u64(..300)).max(lowest.0);
                         format!("{:?}", log.truncate_after(Offset(last)))
@@ -162,6 +161,20 @@ macro_rules! tests_of {
                     log.decompress(&|_, _| ()).unwrap();
                     log.close().unwrap();
                     assert!(contents(plain) == contents(small), "seed {seed}");
+
+                    // A compaction comes last, because which segments it merges depends on their size on the disk.
+                    let log = proglog::Log::open(small, Options::new()).unwrap();
+                    for sealed in log.segments().iter().rev().skip(1) {
+                        log.compress_segment(sealed.base).unwrap();
+                    }
+                    log.close().unwrap();
+                    let [a, b] = [plain, small].map(|directory| {
+                        let log = Log::open(directory, options.clone()).unwrap();
+                        log.compact(&Compaction::new().now_ms(5000)).unwrap();
+                        assert!(log.verify().unwrap().is_sound(), "seed {seed}");
+                        Vec::from_iter(log.scan(..).map(shown))
+                    });
+                    assert!(a == b, "seed {seed}");
                 }
                 assert!(compressed_segments > 10);
             }
