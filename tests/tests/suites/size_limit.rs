@@ -271,11 +271,14 @@ macro_rules! tests_of {
                 log.append(NewRecord::new("rare").key("cellar")).unwrap();
                 // The indexes of these records are longer than the limit.
                 for _ in 0..15 {
+                    let first = log.next_offset();
                     for _ in 0..10 {
                         let batch = vec![NewRecord::new("1").key("kitchen"); 10_000];
                         log.append_batch(batch).unwrap();
                     }
-                    log.compact(&Compaction::new()).unwrap();
+                    // A compaction would also merge the emptied segments, and remove their indexes.
+                    let gap = Gap::of(first..=first.plus(99_998), GapCause::Compacted);
+                    log.apply_gaps(&Vec::from_iter(gap)).unwrap();
                 }
                 assert!(usage(&directory) > 16 * MIB && log.disk_bytes().unwrap() < 4 * MIB);
                 assert_eq!(log.read(Offset(0)).unwrap().value(), b"rare");
