@@ -371,7 +371,7 @@ mod strict {
     };
 
     use fastrand::Rng;
-    use proglog::{Clock, Log, Offset, Options, Verify};
+    use proglog::{Clock, Log, Offset, Options, Verify, storage::FsBackend};
     use tempfile::TempDir;
 
     /// The environment variable that makes the test binary run as the seccomp child. Its value says how to verify
@@ -425,7 +425,9 @@ mod strict {
         let options = options().verify(verify);
         let (mode, directory) = (word(), Path::new(word()));
         let log = match mode {
-            "read-only" => Log::open_read_only(directory, options),
+            // `open_read_only` starts the thread that closes unused files, which would outlive the exit of this one.
+            "read-only" => FsBackend::open_read_only(directory)
+                .and_then(|files| Log::open_read_only_on(files, options)),
             _ => Log::open(directory, options),
         };
         let log = log.expect("the log opens");
