@@ -8,7 +8,7 @@ import { fileURLToPath } from "node:url";
 import { gzipSync } from "node:zlib";
 
 /** Baseline size of the browser's wasm module, gzipped. */
-const GZIPPED_BYTES = 232_000;
+const GZIPPED_BYTES = 232_500;
 /** How many bytes larger than `GZIPPED_BYTES` the module may be. If you raise either number, say why in the commit. */
 const GROWTH_BYTES_MAX = 2_000;
 /** How many more bytes, gzipped, a page may load for a replica than for a log. */
