@@ -80,7 +80,7 @@ test("tabs that open a log at the same moment share it, and see each other's app
       }),
     ),
   );
-  for (const answer of answers) assert.deepEqual(answer, ["true", true, "Conflict", ["0.index", "0.store"], true]);
+  for (const answer of answers) assert.deepEqual(answer, ["true", true, "Conflict", ["0.index", "0.store", "proglog.producers"], true]);
 });
 
 test("what one tab removes the others know of without asking", async () => {
