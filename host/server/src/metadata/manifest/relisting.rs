@@ -142,7 +142,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let home = Home::directory(EngineKind::Native, root.path());
         let log = proglog::Log::open(&root, proglog::Options::new()).unwrap();
-        log.append("a").unwrap();
+        log.append_batch(["a", "b", "c"]).unwrap();
         log.close().unwrap();
         Manifest::default().write_to(&home).unwrap();
         for name in ["0.store", "0.index"] {
