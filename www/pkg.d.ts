@@ -4,6 +4,10 @@ declare module "*/dist/proglog.js" {
   export default function init(options?: { module_or_path?: URL | string | Response | undefined }): Promise<import("./src/exports.js").Exports>;
 }
 
+declare module "*/dist/state_files.js" {
+  export const STATE_FILES: string[];
+}
+
 // TypeScript's types for pages leave out synchronous access to files, because only dedicated workers have it.
 
 /** https://fs.spec.whatwg.org/#api-filesystemsyncaccesshandle */
