@@ -4,6 +4,7 @@
 #[cfg(unix)]
 mod bursts;
 
+#[cfg(unix)]
 use std::{fs, path::Path};
 
 use proglog::{
