@@ -26,7 +26,7 @@ use crate::{
     },
 };
 
-/// What a file in a log's directory is to the log.
+/// The kind of a file in a log's directory.
 #[derive(Clone, Copy, Debug)]
 pub enum FileKind {
     /// The records of the segment with this base. Copied, counted, and checked and repaired record by record.
@@ -48,7 +48,7 @@ pub enum FileKind {
 pub struct StateFile {
     /// The file's name.
     pub name: &'static str,
-    /// What a repair of the file loses, for a message.
+    /// Text for error messages that names the data lost by a repair of the file.
     pub loses: &'static str,
     /// No more of the file is read.
     pub(crate) bytes_max: usize,

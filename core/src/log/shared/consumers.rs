@@ -111,7 +111,7 @@ impl<B: Backend> Consumers<B> {
             None => (table.add(name, self.segments.list().lowest())).map(|()| table.allocated()),
         })?;
         self.store()?;
-        // Let the first place tell of a new one, so that its loss is noticed.
+        // Record a new place in the first one, so that a shortened file is detected.
         self.change(|table| {
             if table.allocated() > allocated {
                 table.0[0].writes_due = 2;

@@ -74,7 +74,7 @@ pub(crate) struct Producers<B: Backend> {
     directory: Arc<Directory<B>>,
 }
 
-/// What a writable log knows about its file of producers.
+/// The state of `proglog.producers` in a writable log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileState {
     /// The file may exist, and was not compared with the records yet.

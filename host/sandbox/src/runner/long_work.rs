@@ -81,7 +81,7 @@ impl Runner {
     ) -> Result<()> {
         let now_ms = self.or_now(now_ms);
         let _alone = lock(&self.turns.removing);
-        // What a size limit removes is known only once the guest has compressed.
+        // The guest must compress before it can tell which segments a size limit removes.
         let mut certain = retention.clone();
         certain.bytes_max.take_if(|_| self.options.compress);
         self.remove_in_steps(|guest| guest.retained_from(&certain, now_ms).map(Some))?;

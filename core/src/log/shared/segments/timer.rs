@@ -10,7 +10,7 @@ use crate::{
 /// A file is closed after it was not read for one or two of these intervals.
 const UNUSED_FILES_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the timer runs, on the thread of all alarms.
+/// The timer's callback. It runs on the shared alarm thread.
 type Task = Arc<dyn Fn() + Send + Sync + RefUnwindSafe>;
 
 /// Runs a task once, [`UNUSED_FILES_INTERVAL`] after it was started. Does nothing in a log without threads.
