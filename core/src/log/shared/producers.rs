@@ -3,7 +3,8 @@
 //! The table is loaded on first use, from its file and from the records that the file does not cover yet. After that,
 //! appends keep it up to date under the writer's lock. The file follows these rules:
 //!
-//! * It is created before the first record of a producer. So a log without it has nothing to store, and needs no scan.
+//! * It is created before the first record of a producer. Version 0.8.0 did not do so. A log without the file therefore
+//!   looks for producers in the records that it had when it was opened, as it removes them.
 //! * It covers every record before that record is removed, and covers only durable records.
 //! * It is corrected when the log has lost records at its end, before their offsets are used again.
 
@@ -79,8 +80,8 @@ pub(crate) struct Producers<B: Backend> {
 pub(crate) enum FileState {
     /// The file may exist, and was not compared with the records yet.
     Unchecked,
-    /// There is no file. Contains whether the last records are known to have no producer.
-    Missing { is_sampled: bool },
+    /// There is no file. The records below `searched`, if it is set, have no producer that the log must remember.
+    Missing { searched: Option<Offset> },
     /// The table can be loaded without the records below this offset.
     Covers(Offset),
     /// The log gets no file: it is a stream, whose server stores its producers, or its storage cannot rename files.
@@ -183,6 +184,12 @@ impl<B: Backend> Producers<B> {
     /// Makes the table independent of the records below `end`, which are durable and about to be removed. The caller
     /// holds neither the lead nor the writer's lock. A lack of space does not poison the log.
     pub(crate) fn store_before_removal(&self, end: Offset) -> Result<(), BoxedError> {
+        self.search_removed(&mut self.lock().0, end)?;
+        self.store_if_needed(end)
+    }
+
+    /// Stores the table unless the file covers the records below `end`, or none of them is known to have a producer.
+    fn store_if_needed(&self, end: Offset) -> Result<(), BoxedError> {
         let (mut file, _wakes) = self.lock();
         let stored = match self.is_needed_for_removal(&mut file, end) {
             Ok(true) => unless_damaged(self.store(&mut file, end)),
@@ -222,7 +229,8 @@ impl<B: Backend> Producers<B> {
         self.unless_harmless(self.store(&mut self.lock().0, end))
     }
 
-    /// Like [`Producers::store_before_removal`], but searches the log in steps.
+    /// Like [`Producers::store_before_removal`], but searches the log in steps. It is for a rewrite, whose caller has read
+    /// the records that go, and has called [`Producers::note_seen`] if one has a producer.
     pub(crate) async fn store_in_steps(&self, end: Offset) -> Result<(), BoxedError> {
         // The last call meets any error again, and decides about it.
         if matches!(
@@ -231,7 +239,7 @@ impl<B: Backend> Producers<B> {
         ) {
             self.unless_harmless(self.load().await)?;
         }
-        self.store_before_removal(end)
+        self.store_if_needed(end)
     }
 
     /// Stores the table if the search after a crash would otherwise be long. Fails only if it poisons the log.
@@ -309,19 +317,13 @@ impl<B: Backend> Producers<B> {
         if let FileState::Unchecked | FileState::Covers(_) = **file {
             remove_file(backend, FILE.name)?;
         }
-        (**file, writer.takes_producers) = (FileState::Missing { is_sampled: true }, false);
+        (**file, writer.takes_producers) = (FileState::Missing { searched: None }, false);
         self.has_seen_any.store(false, Relaxed);
         Ok(())
     }
 
     fn is_needed_for_removal(&self, file: &mut FileState, end: Offset) -> Result<bool, BoxedError> {
         self.check_file(file)?;
-        if let FileState::Missing { is_sampled } = file
-            && !*is_sampled
-        {
-            // Failed reads must not keep a log without producers from removing records. The next removal asks again.
-            *is_sampled = self.sample_end().is_ok();
-        }
         Ok(match *file {
             FileState::Covers(covered) => covered < end,
             _ => self.has_seen_any.load(Relaxed) && self.lacks_file(file),
@@ -351,7 +353,7 @@ impl<B: Backend> Producers<B> {
                 true => return self.write(file, &checkpoint),
                 false => FileState::Covers(checkpoint.covers()),
             },
-            Ok(None) => FileState::Missing { is_sampled: false },
+            Ok(None) => FileState::Missing { searched: None },
             Err(e) => unless_damaged(Err(e)).map(|()| FileState::Covers(Offset(0)))?,
         };
         Ok(())

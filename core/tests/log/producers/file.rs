@@ -128,6 +128,59 @@ fn a_run_that_uses_no_producer_removes_no_knowledge_of_them() -> Result<()> {
 }
 
 #[test]
+fn a_log_of_0_8_0_remembers_a_producer_that_is_far_from_its_end() -> Result<()> {
+    for (compress, remove) in [false, true]
+        .into_iter()
+        .flat_map(|it| REMOVALS.map(|remove| (it, remove)))
+    {
+        let (disk, options) = (FaultBackend::new(), small().compress(compress));
+        let log = with_removable_batch(&disk)?;
+        (0..200).try_for_each(|_| log.append(&[7; 1000]).map(drop))?;
+        log.close()?;
+        disk.remove(FILE).unwrap();
+        let log = Log::open_on(disk.clone(), options.clone())?;
+        remove(&log)?;
+        assert!(log.read(Offset(1)).is_err());
+        let log = Log::open_on(disk.power_cut(0), options)?;
+        assert_eq!(log.append_batch(batch("a", &[1, 2]))?, offsets(0..2));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_log_without_the_file_reads_only_the_older_records_that_it_removes() -> Result<()> {
+    let (disk, operations) = watched(&MemoryBackend::new());
+    let open = || Log::open_on(disk.clone(), options().segment_bytes_max(20_000));
+    let append = |log: &Log<Hooked>| (0..100).try_for_each(|_| log.append(&[7; 1000]).map(drop));
+    let log = open()?;
+    append(&log)?;
+    log.close()?;
+    let log = open()?;
+    append(&log)?;
+    append(&log)?;
+    costs(&operations);
+    for offset in (0..300).step_by(10) {
+        log.truncate_before(Offset(offset))?;
+    }
+    let (bytes, syncs) = costs(&operations);
+    assert!(bytes < 150_000 && syncs == 0, "{bytes} {syncs}");
+    Ok(())
+}
+
+#[test]
+fn a_bad_sector_does_not_delay_a_removal_from_a_log_without_producers() -> Result<()> {
+    let disk = FaultBackend::new();
+    let log = Log::open_on(disk.clone(), small())?;
+    (0..50).try_for_each(|_| log.append("value").map(drop))?;
+    log.close()?;
+    disk.fail_reads("0.store", 0..1);
+    let log = Log::open_on(disk, small())?;
+    log.truncate_before(Offset(50))?;
+    assert_eq!(log.lowest_offset(), Offset(50));
+    Ok(())
+}
+
+#[test]
 fn copied_frames_bring_their_producers() -> Result<()> {
     let (original, disk) = (
         with_removable_batch(&FaultBackend::new())?,

@@ -1,22 +1,19 @@
 //! Builds the table of producers from its file and from the records, and finds out where the two disagree.
 
 use super::{
-    Producers, is_damaged,
+    FileState, Producers, is_damaged,
     window::{WINDOW, first_in},
 };
 use crate::{
     Error, GapCause, Offset, Record, Result,
     error::BoxedError,
     log::shared::producer_table::{Checkpoint, ProducerTable, TableBuilder},
-    steps::pause,
+    steps::{finish, pause},
     storage::Backend,
 };
 
 /// The number of bytes that are read at a time while searching the log for producers.
 const READ_BYTES: usize = 256 << 10;
-/// How many of its last records show whether a log without the file has producers, and their maximum size.
-const SAMPLED_RECORDS_MAX: usize = 64;
-const SAMPLED_BYTES_MAX: usize = 64 << 10;
 
 impl<B: Backend> Producers<B> {
     /// Builds the table of the records below `end`. Fails at an unreadable one, unless it `skips_unreadable`.
@@ -175,28 +172,34 @@ impl<B: Backend> Producers<B> {
         (self.segments).read_without_rebuild(&list, Offset(end.0.wrapping_sub(1)))
     }
 
-    /// Looks for a producer in the last records that the log had when it was opened.
-    pub(super) fn sample_end(&self) -> Result<(), BoxedError> {
-        let Some((mut end, _)) = self.writer.lock()?.missing_producers() else {
+    /// Looks for a producer in the records below `end`, if the log lacks the file and had them when it was opened.
+    /// Reads each record only once, and skips unreadable ones, which must not keep a log from removing them.
+    pub(super) fn search_removed(
+        &self,
+        file: &mut FileState,
+        end: Offset,
+    ) -> Result<(), BoxedError> {
+        // The caller meets an error of the check again, and decides about it.
+        let lacks_file = self.check_file(file).is_ok() && self.lacks_file(file);
+        let missing = self.writer.lock()?.missing_producers();
+        let (true, FileState::Missing { searched }, Some((opened_end, _))) =
+            (lacks_file, file, missing)
+        else {
             return Ok(());
         };
-        let mut bytes = 0;
-        for _ in 0..SAMPLED_RECORDS_MAX {
-            if end <= self.segments.list().lowest() || bytes > SAMPLED_BYTES_MAX {
-                break;
+        let (lowest, end) = (self.segments.list().lowest(), end.min(opened_end));
+        let from = match *searched {
+            None if lowest < end && self.exceeds_window(lowest) => {
+                self.window_start(opened_end, WINDOW).unwrap_or(lowest)
             }
-            end = match self.record_before(end) {
-                Ok(record) if record.producer().is_some() => {
-                    self.note_seen();
-                    break;
-                }
-                Ok(record) => {
-                    bytes += record.frame().len();
-                    record.offset()
-                }
-                Err(e) => e.gap().ok_or(e)?.first,
-            };
+            searched => searched.unwrap_or(lowest).max(lowest),
+        };
+        let mut found = TableBuilder::with_stored(Vec::new());
+        finish(self.scan(from, end, &mut found, None, true))?;
+        if found.finish()?.end() > Offset(0) {
+            self.note_seen();
         }
+        *searched = Some(from.max(end));
         Ok(())
     }
 
