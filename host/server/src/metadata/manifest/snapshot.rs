@@ -19,7 +19,7 @@ use proglog_engine::home::STREAMS;
 
 use super::{FILE, Lacks, ListedLog, Manifest, Outdated, SIGN, path_in};
 use crate::{
-    EngineKind, Error, Home, Result, hash,
+    EngineKind, Error, ErrorKind, Home, Result, hash,
     limits::blocking,
     metadata::{checkpoint, lost, summary},
     storage::{
@@ -153,14 +153,22 @@ impl Snapshot {
                 );
             }
         };
+        // A log that is damaged or incomplete fails with another kind of error.
+        let note_failed = |e: &Error| {
+            if e.kind() == ErrorKind::Io {
+                failure.note(&path, &io::Error::other(e.to_string()));
+            }
+        };
+        let inspect = || self.disk.inspect_log(&path).inspect_err(note_failed).ok();
         // A segment also shrinks if the library or an earlier release redacts in it, and a compaction merges segments.
         let has_records = LazyCell::new(|| {
-            self.disk.inspect_log(&path).is_ok_and(|it| {
+            inspect().is_some_and(|it| {
                 let is_sound = |it: Report| {
                     note_unreadable(&it);
                     it.damage().next().is_none()
                 };
-                it.next_offset().ok() >= listed.end && it.verify().is_ok_and(is_sound)
+                it.next_offset().ok() >= listed.end
+                    && it.verify().inspect_err(note_failed).is_ok_and(is_sound)
             })
         });
         let stores = LazyCell::new(|| {
@@ -208,7 +216,7 @@ impl Snapshot {
             return Some(format!("lacks {}", lacking.join(", ")));
         }
         // A store can have its listed size, and still end in bytes that are no records.
-        let (end, found) = (listed.end?, self.disk.inspect_log(&path).ok()?);
+        let (end, found) = (listed.end?, inspect()?);
         let next = found.next_offset().ok().filter(|&it| it < end)?;
         note_unreadable(&found.recovery_report().unwrap_or_default());
         Some(format!("lacks the records from offset {next} on"))
