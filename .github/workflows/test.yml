@@ -16,11 +16,11 @@ jobs:
       image: rust:1.100.1-bookworm
       options: --init --privileged --shm-size 2g
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           # Some tests take an earlier release from the history.
           fetch-depth: 0
-      - uses: actions/setup-node@v5
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
       - run: git config --global --add safe.directory "$PWD"
@@ -30,7 +30,7 @@ jobs:
   default-features:
     runs-on: ubuntu-latest
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - run: rustup toolchain install --no-self-update
       - run: cargo test --locked --no-fail-fast
 
@@ -41,7 +41,7 @@ jobs:
         os: [macos-latest, windows-latest]
     runs-on: ${{ matrix.os }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       # Installs the version and the targets of rust-toolchain.toml.
       - run: rustup toolchain install --no-self-update
       - run: cargo test --locked --no-fail-fast --package proglog --package proglog-sandbox

@@ -13,7 +13,7 @@ pub use record::RecordJson;
 pub(crate) use record::write_posted;
 #[doc(hidden)]
 pub use record::{CLOSED_HEADER, RecordView, USER_HEADER, user_of};
-pub use time::{milliseconds, parse_duration, parse_since, parse_time, time_of};
+pub use time::{format_time, milliseconds, parse_duration, parse_since, parse_time, time_of};
 
 /// Removes UTF-8's byte-order mark, which Windows programs write before JSON.
 #[doc(hidden)]

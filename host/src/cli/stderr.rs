@@ -10,10 +10,10 @@ use std::{
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     thread,
-    time::{Duration, SystemTime},
+    time::{Duration, UNIX_EPOCH},
 };
 
-use proglog_engine::lock;
+use proglog_engine::{lock, wire::format_time};
 use proglog_server::count_dropped_lines;
 use serde_json::json;
 
@@ -103,7 +103,7 @@ pub(crate) fn use_json() {
 
 /// Formats a message as a line: JSON after [`use_json`], otherwise text.
 pub(crate) fn line_of(level: &str, message: &str) -> String {
-    let now = || humantime::format_rfc3339_micros(SystemTime::now()).to_string();
+    let now = || format_time(UNIX_EPOCH.elapsed().unwrap_or_default(), 6);
     match IS_JSON.load(Relaxed) {
         true => json!({ "timestamp": now(), "level": level, "message": message }).to_string(),
         false => format!("proglog: {message}"),

@@ -1,12 +1,10 @@
 //! Formats numbers, times and bytes for people.
 
-use std::{
-    fmt::Write as _,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{fmt::Write as _, time::Duration};
 
 use indicatif::HumanBytes;
 use proglog::Offset;
+use proglog_engine::wire::format_time;
 
 /// Escapes invalid UTF-8 and control characters, except tabs and newlines. Unescaped, they could move a terminal's
 /// cursor or set the clipboard.
@@ -78,15 +76,9 @@ pub(crate) fn offsets(lowest: Offset, next: Offset) -> String {
 
 /// Formats a timestamp: `2025-11-22T11:25:01.123Z`, or `-` for none.
 pub(crate) fn time(timestamp_ms: Option<u64>) -> String {
-    // This is the end of the year 9999. RFC 3339 has no notation for later times.
-    const LAST_MS: u64 = 253_402_300_799_999;
-    match timestamp_ms {
-        None => "-".to_owned(),
-        Some(ms @ 0..=LAST_MS) => {
-            humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
-        }
-        Some(ms) => format!("{ms} ms"),
-    }
+    let format =
+        |ms| format_time(Duration::from_millis(ms), 3).unwrap_or_else(|| format!("{ms} ms"));
+    timestamp_ms.map_or_else(|| "-".to_owned(), format)
 }
 
 /// Quotes the first `chars_max` characters of `bytes`, and escapes control characters for the terminal. Bytes that are

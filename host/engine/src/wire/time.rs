@@ -2,9 +2,17 @@
 
 use std::time::{Duration, SystemTime};
 
-use jiff::{civil::date, fmt::temporal::Pieces};
+use jiff::{
+    SignedDuration,
+    civil::{DateTime, date},
+    fmt::{friendly::SpanParser, temporal::Pieces},
+};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// 30.44 and 365.25 days.
+const MONTH: Duration = Duration::from_secs(2_630_016);
+const YEAR: Duration = Duration::from_secs(31_557_600);
+const EPOCH: DateTime = date(1970, 1, 1).at(0, 0, 0, 0);
 
 /// Parses a time for the command line and the server, and returns milliseconds since 1970. It may be:
 ///
@@ -58,20 +66,29 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
 #[doc(hidden)]
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let words = text.as_bytes();
+    // jiff would take the time `12:30:00` for a duration, and `1,000s` for one second.
+    if text.contains([':', ',', '+', '-']) {
+        return None;
+    }
+    let words = text.trim().as_bytes();
     let words = words.chunk_by(|a, b| a.is_ascii_alphabetic() == b.is_ascii_alphabetic());
     let lower = words.flat_map(|word| match word {
-        b"M" => word.to_vec(),
+        b"M" => b"mo".to_vec(),
         _ => word.to_ascii_lowercase(),
     });
-    let lower = Vec::from_iter(lower);
-    let parse = |text: &[u8]| humantime::parse_duration(str::from_utf8(text).ok()?).ok();
-    // Check the sum first, because humantime panics if a carry of nanoseconds overflows the seconds.
-    let terms = lower.chunk_by(|a, b| !a.is_ascii_alphabetic() || b.is_ascii_alphabetic());
-    terms
-        .filter_map(parse)
-        .try_fold(Duration::ZERO, Duration::checked_add)?;
-    parse(&lower)
+    let span = SpanParser::new().parse_span(Vec::from_iter(lower)).ok()?;
+    let days = jiff::SpanRelativeTo::days_are_24_hours();
+    let rest = Duration::try_from(span.years(0).months(0).to_duration(days).ok()?).ok()?;
+    let years = YEAR * u32::try_from(span.get_years()).ok()?;
+    Some(years + MONTH * u32::try_from(span.get_months()).ok()? + rest)
+}
+
+/// Formats a time in UTC, as in `2026-12-31T23:59:59.123Z`, with `digits` digits of a second. Returns `None` after
+/// the year 9999, for which RFC 3339 has no notation.
+#[doc(hidden)]
+#[must_use]
+pub fn format_time(since_1970: Duration, digits: usize) -> Option<String> {
+    Some(format!("{:.digits$}Z", EPOCH.checked_add(since_1970).ok()?))
 }
 
 /// Converts `time` to milliseconds since 1970. Returns 0 for times before 1970.
@@ -108,8 +125,7 @@ fn system_time(pieces: &Pieces<'_>) -> Option<SystemTime> {
     }
     let local = pieces.date().to_datetime(pieces.time().unwrap_or_default());
     let ahead = pieces.to_numeric_offset().map_or(0, |it| it.seconds());
-    let since = local.duration_since(date(1970, 1, 1).into())
-        - jiff::SignedDuration::from_secs(ahead.into());
+    let since = local.duration_since(EPOCH) - SignedDuration::from_secs(ahead.into());
     SystemTime::UNIX_EPOCH.checked_add(since.try_into().ok()?)
 }
 
@@ -155,8 +171,42 @@ mod tests {
         let yesterday = parse_time("Yesterday").unwrap();
         assert_eq!(yesterday % 86_400_000, 0);
         assert!((1..=2).contains(&((parse_time("now").unwrap() - yesterday) / 86_400_000)));
-        assert_eq!(parse_duration("7D 1H 1MIN"), parse_duration("169h 1m"));
-        assert_eq!(parse_duration("1M"), parse_duration("1 Month"));
+    }
+
+    #[test]
+    fn durations_have_fixed_lengths() {
+        for (text, seconds) in [
+            ("7D 1H 1MIN", 169 * 3600 + 60),
+            (" 1h30m ", 5400),
+            ("1.5h", 5400),
+            ("2 weeks", 14 * 86_400),
+            ("1M", 2_630_016),
+            ("1 Month", 2_630_016),
+            ("1y 1s", 31_557_601),
+        ] {
+            assert_eq!(
+                parse_duration(text),
+                Some(Duration::from_secs(seconds)),
+                "{text}"
+            );
+        }
+        for text in [
+            "12:30:00", "1,000s", "+1h", "-1h", "1h ago", "1y ago", "PT1H",
+        ] {
+            assert_eq!(parse_duration(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn times_are_formatted_up_to_the_year_9999() {
+        let format = |ms, digits| format_time(Duration::from_millis(ms), digits);
+        assert_eq!(format(0, 3).unwrap(), "1970-01-01T00:00:00.000Z");
+        assert_eq!(format(1, 6).unwrap(), "1970-01-01T00:00:00.001000Z");
+        assert_eq!(
+            format(253_402_300_799_999, 3).unwrap(),
+            "9999-12-31T23:59:59.999Z"
+        );
+        assert_eq!(format(253_402_300_800_000, 3), None);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The requests that change logs, and their form in HTTP.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::{AppendOptions, Clock, Durability, NewRecord, Offset, Options, embed::Sequencer};
@@ -214,7 +214,7 @@ impl Create {
     fn call(&self, call: Call, format: Format) -> Call {
         let expires_at = self.settings.lifetime_seconds.map(|seconds| {
             let since_epoch = Duration::from_millis(wall_ms() + seconds * SECOND_MS);
-            humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + since_epoch)
+            proglog_engine::wire::format_time(since_epoch, 3).unwrap()
         });
         let fork = self.fork.as_ref();
         let sub_offset = fork.filter(|it| it.messages > 0).map(|it| match format {
