@@ -12,12 +12,14 @@ pub fn guest_wasm() -> &'static [u8] {
 }
 
 /// Returns the module for browsers, which [`browser_js`] loads. It adds wasm-bindgen's exports to the WASI module's.
+#[cfg(feature = "browser")]
 #[must_use]
 pub fn browser_wasm() -> &'static [u8] {
     include_bytes!(concat!(env!("OUT_DIR"), "/pkg/proglog_bg.wasm"))
 }
 
 /// Returns the ES module that loads [`browser_wasm`]. It looks for the file `proglog_bg.wasm` in its own directory.
+#[cfg(feature = "browser")]
 #[must_use]
 pub fn browser_js() -> &'static str {
     include_str!(concat!(env!("OUT_DIR"), "/pkg/proglog.js"))
