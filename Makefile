@@ -14,6 +14,7 @@ endif
 # The one group that `make test-slow` runs. Not `?=`, because some shells set GROUP.
 GROUP =
 
+COMMA := ,
 WASM_TARGETS := wasm32-wasip1 wasm32-unknown-unknown
 # The crates that are compiled to wasm.
 GUEST := --package proglog --package proglog-abi --package proglog-wasm
@@ -35,10 +36,12 @@ FASTEST := --profile release-lto --package proglog-host --features grpc,nats,pos
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-20s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
+# The options are those of `make test` in tests/runner/main.mjs, which then compiles only its tests.
+run: FEATURES = proglog-host/external-tests$(if $(filter nats postgres,$(ENGINE)),$(COMMA)proglog-host/$(ENGINE))
 run: setup-rust ## start the server on http://127.0.0.1:8080 with the log in ./data (LISTEN=, DATA=, ENGINE=)
 	@echo '==> Building the server (some minutes at first), then serving $(DATA) on http://$(LISTEN) with the $(ENGINE) engine'
-	@exec cargo run --release --package proglog-host $(if $(filter nats postgres,$(ENGINE)),--features $(ENGINE)) -- \
-		serve --dir '$(DATA)' --listen '$(LISTEN)' --engine '$(ENGINE)'
+	@cargo build --profile local --features $(FEATURES) --bin proglog --example npm
+	@exec "$$(.ci/target)/local/proglog" serve --dir '$(DATA)' --listen '$(LISTEN)' --engine '$(ENGINE)'
 
 # Not `PORT`, because many shells set that for another program.
 DEMO_PORT ?= 8090
@@ -226,7 +229,6 @@ bench-server bench-nats bench-postgres: setup-rust
 		$(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(PORT),--port $(PORT))
 
 # Build the peers and the wasm engine only if they are measured. The feature `wasm` includes the two peers of its rows.
-COMMA := ,
 bench: CHOSEN = $(or $(subst $(COMMA), ,$(ROWS)),all)
 bench: BUILD = --release --no-default-features $(if $(filter all engine_%,$(CHOSEN)),--features wasm) \
 	$(if $(AGAINST),,$(if $(filter-out awaited engine_%,$(CHOSEN))$(filter engine_random% engine_written%,$(CHOSEN)),--features peers))

@@ -22,11 +22,17 @@ export const GROUPS = {
     tools: ["firefox", "proxies", "openssl"],
     firefox: ["package", "replica_tabs", "offline", "ship", "tabs", "order", "private", "consumers", "editing"],
   },
-  chromium: { tools: ["chromium"], files: ["page", "page_streams", "page_clicks", "page_messages", "tabs", "moments", "phone", "failures", "ship", "bench"] },
+  chromium: {
+    tools: ["chromium"],
+    files: [
+      ...["page", "page_front", "page_demo", "page_streams", "page_clicks", "page_messages", "phone"],
+      ...["package", "tabs", "replica_tabs", "storage", "consumers", "editing", "moments", "failures", "ship", "bench"],
+    ],
+  },
   webkit: { tools: ["webkit"], files: ["webkit"] },
   apps: {
     tools: ["chromium", "proxies", "openssl", "python", "nats", "postgres"],
-    files: ["offline", "chat", "proxies", "checks", "users", "providers"],
+    files: ["offline", "chat", "proxies", "checks", "users", "providers", "turns", "keep", "device"],
   },
   packaging: { tools: ["chromium", "ps", "python", "strace", "zip"], files: ["pack", "dist"], checks: ["host-examples"], afterChecks: ["hosts", "own_wasm"] },
   clusters: {
@@ -38,7 +44,7 @@ export const GROUPS = {
   disks: { tools: ["faketime", "xfs"], programs: ["failing_disk", "full_disk", "mounts", "outages"] },
   searches: {
     tools: ["postgres", "strace"],
-    programs: ["processes"],
+    programs: ["processes", "paused_roll", "many_maps", "subscribe_costs"],
     tests: {
       suites: /^(?!book::|exports::)/,
       crash: /^(workloads_of_three_steps|other_seeded_workloads|compressing_workloads|the_search_finds)/,

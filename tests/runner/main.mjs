@@ -39,15 +39,16 @@ if ((run !== "quick" && run !== "slow" && run !== "long") || groups.length === 0
   process.exit(2);
 }
 
+/** Whether to use the build of `make run`, which has neither the optional features nor debug assertions. */
+const sharesBuild = run === "quick" && !process.argv.includes("--optional");
 /** The options of all builds. With the same packages and features each time, cargo compiles each crate once. */
-const CARGO =
-  run === "quick" && !process.argv.includes("--optional") ? ["--features", "proglog-host/external-tests"] : ["--workspace", "--features", "external-tests"];
+const CARGO = sharesBuild ? ["--profile", "local", "--features", "proglog-host/external-tests"] : ["--workspace", "--features", "external-tests"];
 
 console.log(`==> The random tests begin with the seed ${process.env["PROGLOG_SEED"] ?? 0}`);
 
 /** @type {{ target_directory: string, workspace_root: string, packages: { targets: Target[] }[] }} */
 const workspace = JSON.parse(execFileSync("cargo", ["metadata", "--format-version=1", "--no-deps"], { cwd: ROOT, encoding: "utf8" }));
-const built = join(workspace.target_directory, "debug");
+const built = join(workspace.target_directory, sharesBuild ? "local" : "debug");
 process.env["PROGLOG_BIN"] = join(built, "proglog");
 process.env["PROGLOG_MODULES_BIN"] = join(built, "examples/npm");
 
@@ -60,6 +61,8 @@ if (process.env["PROGLOG_TEST_NO_BROWSER"]) console.log(NO_BROWSER_ADVICE);
 
 /** Ends the run at once if a tool cannot be installed. `.ci/setup` has then said what to do. */
 async function installTools() {
+  // npm comes first, which leaves some time to object to apt-get.
+  if (run === "quick") await setUp(["announce", "curl", "ps", "chromium"]);
   if (!(await setUp(["npm", "curl", ...(run === "quick" ? ["ps"] : listed("tools"))]))) process.exit(1);
   const browser = run === "quick" ? await setUpBrowser() : "ready";
   if (browser === "failed") process.exit(1);

@@ -86,3 +86,17 @@ describe("the browser", () => {
     assert.deepEqual(await outcomesOf(job), ["in Node.js passed", "in a browser skipped"]);
   });
 });
+
+test("the packages that apt-get is going to install are named, and nothing is installed yet", () => {
+  const bin = mkdtempSync(join(scratch.path, "programs"));
+  const announce = () => spawnSync(join(import.meta.dirname, "../../.ci/setup"), ["announce", "zip", "groff"], { env: { PATH: bin }, encoding: "utf8" }).stdout;
+  const add = (/** @type {string} */ name, script = "") => writeFileSync(join(bin, name), `#!/bin/sh\n${script}`, { mode: 0o755 });
+  add("dirname", 'echo "${1%/*}"');
+  assert.equal(announce(), "");
+  add("apt-get", "echo called");
+  assert.match(announce(), /^==> Going to install with apt-get.*: zip groff-base\. .*\n$/);
+  add("zip");
+  assert.match(announce(), /: groff-base\. /);
+  add("groff");
+  assert.equal(announce(), "");
+});
