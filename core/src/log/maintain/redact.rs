@@ -206,13 +206,11 @@ impl<B: Backend> Log<B> {
                     _ => break,
                 },
                 Err(e) => return Err(e),
-                Ok(record) => {
-                    if record.producer().is_some() {
-                        shared.producers.note_seen();
-                    }
+                Ok(_) => {
                     let Some(entry) = self.sealed_entry_of(offset)? else {
                         continue;
                     };
+                    (shared.producers).note_any_in(offset..entry.next.unwrap_or(end))?;
                     let mut should_remove = |other| {
                         let gap = gap_from(other).filter(|gap| gap.first <= other && other < end);
                         gap.map(|gap| gap.cause)

@@ -299,6 +299,10 @@ impl<B: Backend> Producers<B> {
         writer: &mut WriterState<B>,
         plan: Option<Checkpoint>,
     ) -> Result<(), BoxedError> {
+        if let FileState::Missing { searched } = &mut **file {
+            // The window now reaches further back.
+            *searched = None;
+        }
         match plan.map_or(Ok(()), |it| self.write(file, &it)) {
             // Records without a producer contradict the file, so only the others must wait for its correction.
             Err(e) if e.needs_space() => writer.takes_producers = false,

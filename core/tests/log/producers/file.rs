@@ -148,6 +148,20 @@ fn a_log_of_0_8_0_remembers_a_producer_that_is_far_from_its_end() -> Result<()> 
 }
 
 #[test]
+fn gaps_in_a_log_of_0_8_0_keep_a_producer_behind_their_first_record() -> Result<()> {
+    let disk = FaultBackend::new();
+    let log = open(&disk)?;
+    log.append("plain")?;
+    log.append(record("a", 1))?;
+    log.close()?;
+    disk.remove(FILE).unwrap();
+    let gap = proglog::Gap::of(Offset(0)..=Offset(1), proglog::GapCause::Redacted);
+    assert_eq!(open(&disk)?.apply_gaps(gap.as_slice())?, 2);
+    assert_eq!(open(&disk.killed())?.append(record("a", 1))?, Offset(1));
+    Ok(())
+}
+
+#[test]
 fn a_log_without_the_file_reads_only_the_older_records_that_it_removes() -> Result<()> {
     let (disk, operations) = watched(&MemoryBackend::new());
     let open = || Log::open_on(disk.clone(), options().segment_bytes_max(20_000));

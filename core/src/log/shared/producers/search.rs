@@ -1,5 +1,7 @@
 //! Builds the table of producers from its file and from the records, and finds out where the two disagree.
 
+use std::ops::Range;
+
 use super::{
     FileState, Producers, is_damaged,
     window::{WINDOW, first_in},
@@ -10,6 +12,7 @@ use crate::{
     log::shared::producer_table::{Checkpoint, ProducerTable, TableBuilder},
     steps::{finish, pause},
     storage::Backend,
+    sync::atomic::Ordering::Relaxed,
 };
 
 /// The number of bytes that are read at a time while searching the log for producers.
@@ -173,7 +176,7 @@ impl<B: Backend> Producers<B> {
     }
 
     /// Looks for a producer in the records below `end`, if the log lacks the file and had them when it was opened.
-    /// Reads each record only once, and skips unreadable ones, which must not keep a log from removing them.
+    /// Reads each record only once.
     pub(super) fn search_removed(
         &self,
         file: &mut FileState,
@@ -187,20 +190,38 @@ impl<B: Backend> Producers<B> {
         else {
             return Ok(());
         };
-        let (lowest, end) = (self.segments.list().lowest(), end.min(opened_end));
-        let from = match *searched {
+        let list = self.segments.list_owned();
+        let (lowest, end) = (list.lowest(), end.min(opened_end));
+        let mut from = match *searched {
             None if lowest < end && self.exceeds_window(lowest) => {
                 self.window_start(opened_end, WINDOW).unwrap_or(lowest)
             }
             searched => searched.unwrap_or(lowest).max(lowest),
         };
+        while from < end {
+            let bases = list.bases();
+            let next_base = bases.get(bases.partition_point(|&base| base <= from));
+            let to = next_base.map_or(end, |&it| it.min(end));
+            self.note_any_in(from..to)?;
+            from = to;
+            *searched = Some(from);
+        }
+        *searched = Some(from);
+        Ok(())
+    }
+
+    /// Calls [`Producers::note_seen`] if one of these records of a segment has a producer. Skips those that cannot be
+    /// read, because they must not keep a log from removing them.
+    pub(crate) fn note_any_in(&self, offsets: Range<Offset>) -> Result<(), BoxedError> {
+        if self.has_seen_any.load(Relaxed) {
+            return Ok(());
+        }
         let mut found = TableBuilder::with_stored(Vec::new());
-        finish(self.scan(from, end, &mut found, None, true))?;
-        if found.finish()?.end() > Offset(0) {
+        let scanned = finish(self.scan(offsets.start, offsets.end, &mut found, None, true));
+        if !found.finish().is_ok_and(|it| it.end() == Offset(0)) {
             self.note_seen();
         }
-        *searched = Some(from.max(end));
-        Ok(())
+        scanned.or_else(|e| if e.is_would_block() { Err(e) } else { Ok(()) })
     }
 
     /// Returns the first offset after `damaged` that lies outside the damaged region at `bad_position`.
