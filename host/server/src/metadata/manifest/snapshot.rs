@@ -155,7 +155,7 @@ impl Snapshot {
         };
         // A log that is damaged or incomplete fails with another kind of error.
         let note_failed = |e: &Error| {
-            if e.kind() == ErrorKind::Io {
+            if matches!(e.kind(), ErrorKind::Io | ErrorKind::TooLarge) {
                 failure.note(&path, &io::Error::other(e.to_string()));
             }
         };
@@ -173,7 +173,8 @@ impl Snapshot {
         });
         let stores = LazyCell::new(|| {
             let base_of = |name: &String| base_in_name(name, STORE_SUFFIX);
-            let names = self.disk.names(&path).unwrap_or_default();
+            let names = self.disk.names(&path);
+            let names = (names.inspect_err(|e| failure.note(&path, e))).unwrap_or_default();
             let present = BTreeSet::from_iter(names.iter().filter_map(base_of));
             (present, listed.files.keys().filter_map(base_of).min())
         });
