@@ -66,6 +66,9 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
 #[doc(hidden)]
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {
+    if text == "0" {
+        return Some(Duration::ZERO);
+    }
     // jiff would take the time `12:30:00` for a duration, and `1,000s` for one second.
     if text.contains([':', ',', '+', '-']) {
         return None;
@@ -177,6 +180,7 @@ mod tests {
     fn durations_have_fixed_lengths() {
         for (text, seconds) in [
             ("7D 1H 1MIN", 169 * 3600 + 60),
+            ("0", 0),
             (" 1h30m ", 5400),
             ("1.5h", 5400),
             ("2 weeks", 14 * 86_400),
