@@ -7,7 +7,7 @@ import { Watchdog } from "./watchdog.mjs";
 
 /** @import { Job, Test } from "./report.mjs" */
 
-/** A compiler or a linter may be silent for this many times as long as a test may take. */
+/** A compiler, a linter or a search in the background may be silent for this many times as long as a test may take. */
 const SILENCE_FACTOR = 3;
 /** A long build reports its progress after this many crates. */
 const CRATES_PER_LINE = 50;
@@ -97,7 +97,7 @@ export class TestProgram {
       modules.set(name, [...(modules.get(name) ?? []), test]);
     }
     return [...modules].map(([name, chosen]) => async (isNice) => {
-      const watchdog = new Watchdog();
+      const watchdog = new Watchdog(isNice ? SILENCE_FACTOR : 1);
       const { tests, output, read } = libtestReader(() => watchdog.reset());
       const how = { cwd: this.directory, env, isNice, watchdog };
       // Name the tests to leave out, because libtest-mimic takes only one name to run.
