@@ -444,6 +444,18 @@ impl Error {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::OutOfMemory)
     }
 
+    /// Returns whether the process or the system has too many open files.
+    pub(crate) fn is_out_of_descriptors(&self) -> bool {
+        cfg_select! {
+            any(unix, target_os = "wasi") => {
+                use rustix::io::Errno;
+                matches!(self, Self::Io { source, .. }
+                    if matches!(Errno::from_io_error(source), Some(Errno::MFILE | Errno::NFILE)))
+            }
+            _ => false,
+        }
+    }
+
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }

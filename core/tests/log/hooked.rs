@@ -22,6 +22,8 @@ pub(crate) struct Hooked {
     pub(crate) lists_twice: bool,
     /// Whether space is preallocated. Only then is the hook called for "free space" and "release".
     pub(crate) preallocates: bool,
+    /// Makes the error of a failing operation.
+    pub(crate) error: fn() -> io::Error,
     before: Arc<Before>,
     fails: Arc<Fails>,
 }
@@ -36,6 +38,7 @@ impl Hooked {
             files,
             lists_twice: false,
             preallocates: false,
+            error: || io::Error::other("an injected fault"),
             before,
             fails: Arc::new(|_, _| false),
         }
@@ -52,7 +55,7 @@ impl Hooked {
 
     fn after<T>(&self, operation: &'static str, name: &str, done: io::Result<T>) -> io::Result<T> {
         match (self.fails)(operation, name) {
-            true => Err(io::Error::other("an injected fault")),
+            true => Err((self.error)()),
             false => done,
         }
     }

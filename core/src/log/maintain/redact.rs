@@ -210,7 +210,7 @@ impl<B: Backend> Log<B> {
                     let Some(entry) = self.sealed_entry_of(offset)? else {
                         continue;
                     };
-                    (shared.producers).note_any_in(offset..entry.next.unwrap_or(end))?;
+                    (shared.producers).search_before_rewrite(offset..entry.next.unwrap_or(end))?;
                     let mut should_remove = |other| {
                         let gap = gap_from(other).filter(|gap| gap.first <= other && other < end);
                         gap.map(|gap| gap.cause)

@@ -184,27 +184,40 @@ impl<B: Backend> Producers<B> {
     /// Makes the table independent of the records below `end`, which are durable and about to be removed. The caller
     /// holds neither the lead nor the writer's lock. A lack of space does not poison the log.
     pub(crate) fn store_before_removal(&self, end: Offset) -> Result<(), BoxedError> {
-        self.search_removed(&mut self.lock().0, end)?;
-        self.store_if_needed(end)
+        let searched = self.search_removed(&mut self.lock().0, end);
+        self.store_if_needed(end, searched)
     }
 
     /// Stores the table unless the file covers the records below `end`, or none of them is known to have a producer.
-    fn store_if_needed(&self, end: Offset) -> Result<(), BoxedError> {
+    /// `searched` is the outcome of the search for one.
+    fn store_if_needed(
+        &self,
+        end: Offset,
+        searched: Result<(), BoxedError>,
+    ) -> Result<(), BoxedError> {
         let (mut file, _wakes) = self.lock();
-        let stored = match self.is_needed_for_removal(&mut file, end) {
+        let stored = match searched.and_then(|()| self.is_needed_for_removal(&mut file, end)) {
             Ok(true) => unless_damaged(self.store(&mut file, end)),
             other => other.map(drop),
         };
-        let has_failed = stored.as_ref().is_err_and(|e| self.is_disk_error(e));
-        match self.has_failed_removal.swap(has_failed, Relaxed) && has_failed {
+        match stored {
+            Ok(()) => self.has_failed_removal.store(false, Relaxed),
             // A bad sector must not keep records for ever, so the second attempt does with what it can read.
-            true => self.unless_harmless(self.store_readable(&mut file, end)),
-            false => stored,
+            Err(e) if self.is_disk_error(&e) && self.has_failed_removal.swap(true, Relaxed) => {
+                let stored = self.store_readable(&mut file, end);
+                stored.or_else(|e| self.is_disk_error(&e).then_some(()).ok_or(e))?;
+            }
+            Err(e) => return Err(e),
         }
+        Ok(())
     }
 
+    /// Returns whether the error may come from a bad sector, and so may never end.
     fn is_disk_error(&self, e: &BoxedError) -> bool {
-        let is_passing = e.is_disk_full() || e.is_would_block() || e.is_out_of_memory();
+        let is_passing = e.is_disk_full()
+            || e.is_would_block()
+            || e.is_out_of_memory()
+            || e.is_out_of_descriptors();
         !is_passing && self.directory.status().may_write()
     }
 
@@ -239,7 +252,7 @@ impl<B: Backend> Producers<B> {
         ) {
             self.unless_harmless(self.load().await)?;
         }
-        self.store_if_needed(end)
+        self.store_if_needed(end, Ok(()))
     }
 
     /// Stores the table if the search after a crash would otherwise be long. Fails only if it poisons the log.

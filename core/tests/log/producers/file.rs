@@ -9,6 +9,7 @@ use proglog::{Next, Retention, storage::Access};
 
 use super::*;
 use crate::hooked::Hooked;
+use crate::small_logs::{fill, segments_of};
 
 const FILE: &str = "proglog.producers";
 
@@ -182,15 +183,51 @@ fn a_log_without_the_file_reads_only_the_older_records_that_it_removes() -> Resu
 }
 
 #[test]
-fn a_bad_sector_does_not_delay_a_removal_from_a_log_without_producers() -> Result<()> {
-    let disk = FaultBackend::new();
-    let log = Log::open_on(disk.clone(), small())?;
-    (0..50).try_for_each(|_| log.append("value").map(drop))?;
+fn a_failed_read_hides_no_producer_of_a_log_of_0_8_0() -> Result<()> {
+    // The producer is in 20.store. The second removal gives up the bad segment.
+    for (removals, bad) in [(1, "20."), (2, "0."), (2, "40.")] {
+        for fails_to_open in [false, true] {
+            let disk = FaultBackend::new();
+            write_as_0_8_0(disk.clone())?;
+            let log = Log::open_on(disk.clone(), segments_of(20))?;
+            disk.fail_burst(0, u64::MAX, bad, fails_to_open);
+            let removed = (0..removals).map(|_| log.truncate_before(Offset(60)).is_ok());
+            assert_eq!(Vec::from_iter(removed), [false, true][..removals], "{bad}");
+            disk.heal();
+            log.truncate_before(Offset(60))?;
+            let log = Log::open_on(disk.killed(), segments_of(20))?;
+            assert_eq!(log.append(record("a", 1))?, Offset(20), "{bad}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn no_removal_gives_up_a_producer_for_a_lack_of_file_descriptors() -> Result<()> {
+    let (files, fails) = (MemoryBackend::new(), Arc::new(AtomicBool::new(false)));
+    let failing = Arc::clone(&fails);
+    let mut disk = Hooked::new(files, |_, _, _| ())
+        .failing(move |_, file| file == "20.store" && failing.load(Relaxed));
+    disk.error = || rustix::io::Errno::MFILE.into();
+    write_as_0_8_0(disk.clone())?;
+    let log = Log::open_on(disk, segments_of(20))?;
+    fails.store(true, Relaxed);
+    assert!((0..3).all(|_| log.truncate_before(Offset(60)).is_err()));
+    fails.store(false, Relaxed);
+    log.truncate_before(Offset(60))?;
+    assert_eq!(log.append(record("a", 1))?, Offset(20));
+    Ok(())
+}
+
+/// Writes segments of 20 records without the file. Only the record 20 has a producer.
+fn write_as_0_8_0(disk: impl Backend + Clone) -> Result<()> {
+    let log = Log::open_on(disk.clone(), segments_of(20))?;
+    fill(&log, 20)?;
+    log.append(record("a", 1))?;
+    fill(&log, 100)?;
     log.close()?;
-    disk.fail_reads("0.store", 0..1);
-    let log = Log::open_on(disk, small())?;
-    log.truncate_before(Offset(50))?;
-    assert_eq!(log.lowest_offset(), Offset(50));
+    disk.remove(FILE).unwrap();
     Ok(())
 }
 
@@ -529,7 +566,7 @@ fn shipping_replaces_the_last_records_of_a_destination_if_damage_takes_them() ->
 #[test]
 fn a_bad_sector_delays_a_removal_only_once() -> Result<()> {
     for bad in ["20.store", "60.store", "proglog.producers"] {
-        let options = crate::small_logs::segments_of(20).segment_bytes_max(20_000);
+        let options = segments_of(20).segment_bytes_max(20_000);
         let disk = FaultBackend::new();
         let log = Log::open_on(disk.clone(), options.clone())?;
         log.append(NewRecord::new("pay").producer("till", 1))?;
@@ -551,11 +588,11 @@ fn a_bad_sector_delays_a_removal_only_once() -> Result<()> {
 
 #[test]
 fn a_removal_on_a_full_disk_keeps_the_producers_of_the_file() -> Result<()> {
-    let (disk, options) = (FaultBackend::new(), crate::small_logs::segments_of(20));
+    let (disk, options) = (FaultBackend::new(), segments_of(20));
     let pay = || NewRecord::new("pay").producer("till", 1);
     let log = Log::open_on(disk.clone(), options.clone())?;
     log.truncate_before(log.append(pay())?.next())?;
-    crate::small_logs::fill(&log, 60)?;
+    fill(&log, 60)?;
     disk.fail(disk.operations(), Fault::Full);
     log.truncate_before(Offset(30))?;
     log.close()?;

@@ -43,7 +43,10 @@ impl<B: Backend> Producers<B> {
         }
         let mut from = checkpoint.end.max(lowest);
         if checkpoint.is_partial && lowest < from.min(end) {
-            from = from.min(self.window_start(next, WINDOW)?);
+            from = match self.window_start(next, WINDOW) {
+                Err(e) if skips_unreadable && self.is_disk_error(&e) => lowest,
+                start => from.min(start?),
+            };
         }
         let mut found = TableBuilder::with_stored(checkpoint.batches);
         self.scan(from, end.min(next), &mut found, damage, skips_unreadable)
@@ -110,6 +113,10 @@ impl<B: Backend> Producers<B> {
                     at = lowest
                 }
                 Err(e) if e.is_out_of_range() => break,
+                Err(e) if skips_unreadable && self.is_disk_error(&e) => {
+                    found.end_batch();
+                    at = (self.segments.list().entry_after(at)).map_or(end, |it| it.base);
+                }
                 Err(e) => return Err(e),
             }
         }
@@ -182,8 +189,8 @@ impl<B: Backend> Producers<B> {
         file: &mut FileState,
         end: Offset,
     ) -> Result<(), BoxedError> {
-        // The caller meets an error of the check again, and decides about it.
-        let lacks_file = self.check_file(file).is_ok() && self.lacks_file(file);
+        self.check_file(file)?;
+        let lacks_file = self.lacks_file(file);
         let missing = self.writer.lock()?.missing_producers();
         let (true, FileState::Missing { searched }, Some((opened_end, _))) =
             (lacks_file, file, missing)
@@ -210,18 +217,27 @@ impl<B: Backend> Producers<B> {
         Ok(())
     }
 
-    /// Calls [`Producers::note_seen`] if one of these records of a segment has a producer. Skips those that cannot be
-    /// read, because they must not keep a log from removing them.
-    pub(crate) fn note_any_in(&self, offsets: Range<Offset>) -> Result<(), BoxedError> {
+    /// Looks for a producer in records of one segment that a rewrite removes unread, if the log lacks the file.
+    pub(crate) fn search_before_rewrite(&self, offsets: Range<Offset>) -> Result<(), BoxedError> {
+        let (mut file, _wakes) = self.lock();
+        self.check_file(&mut file)?;
+        match self.lacks_file(&mut file) {
+            true => self.note_any_in(offsets),
+            false => Ok(()),
+        }
+    }
+
+    /// Calls [`Producers::note_seen`] if one of these records of a segment has a producer.
+    fn note_any_in(&self, offsets: Range<Offset>) -> Result<(), BoxedError> {
         if self.has_seen_any.load(Relaxed) {
             return Ok(());
         }
         let mut found = TableBuilder::with_stored(Vec::new());
-        let scanned = finish(self.scan(offsets.start, offsets.end, &mut found, None, true));
-        if !found.finish().is_ok_and(|it| it.end() == Offset(0)) {
+        finish(self.scan(offsets.start, offsets.end, &mut found, None, false))?;
+        if found.finish()?.end() > Offset(0) {
             self.note_seen();
         }
-        scanned.or_else(|e| if e.is_would_block() { Err(e) } else { Ok(()) })
+        Ok(())
     }
 
     /// Returns the first offset after `damaged` that lies outside the damaged region at `bad_position`.

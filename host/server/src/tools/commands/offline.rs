@@ -76,6 +76,8 @@ impl Truncation {
         let apply = || self.apply(log);
         match (home.backend.path(), self) {
             (Some(path), Self::Before(it) | Self::Expired { before: it, .. }) => {
+                // A log removes records that it cannot read only at the second attempt.
+                let apply = || apply().or_else(|first| apply().map_err(|_| first));
                 remove_records(path, log, Removal::Before(it), apply)
             }
             (Some(path), Self::After(it)) => remove_records(path, log, Removal::After(it), apply),
