@@ -3,7 +3,7 @@
 use std::{cell::Cell, io, rc::Rc};
 
 use proglog::{
-    Error, Log, Offset, Options, Result,
+    Durability, Error, Log, Offset, Options, Result,
     storage::{Access, Backend, BackendFile, MemoryBackend, MemoryFile},
 };
 
@@ -59,6 +59,8 @@ impl Backend for Small {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.free
+            .set(self.free.get() + self.bytes_of(to).unwrap_or(0));
         self.disk.rename(from, to)
     }
 
@@ -278,6 +280,32 @@ fn an_outbox_drains_a_disk_that_does_not_report_its_free_space() -> Result<()> {
             shipped == taken && taken > round * 150,
             "{shipped} of {taken}"
         );
+    }
+    Ok(())
+}
+
+#[test]
+fn a_compressed_copy_takes_no_space_that_appends_count_on() -> Result<()> {
+    let mut value = vec![0; 20_000];
+    for (bytes, steps) in (0..8).flat_map(|n| [5, 6].map(|it| (800_000 + n * 30_000, it))) {
+        let mut small = Small::new(bytes, 0);
+        small.tells_free = true;
+        let options = Options::new().segment_bytes_max(500_000);
+        let options = options.durability(Durability::Buffered);
+        let log = Log::open_on(small.clone(), options.compress_on_request(true))?;
+        let mut random = fastrand::Rng::with_seed(bytes);
+        let mut append = || {
+            random.fill(&mut value);
+            log.append(&value).map(drop)
+        };
+        (0..26).try_for_each(|_| append())?;
+        log.sync()?;
+        // These stay in memory while the copy is written.
+        (0..9).try_for_each(|_| append())?;
+        for _ in 0..steps {
+            log.compress_briefly()?;
+        }
+        log.sync()?;
     }
     Ok(())
 }

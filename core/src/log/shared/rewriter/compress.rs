@@ -20,7 +20,7 @@ use crate::{
 /// After this many bytes, a segment of the default size, a caller that has other work ends with the current segment.
 const BYTES_AT_A_TIME: u64 = 64 << 20;
 /// The copy of a segment leaves free as much disk space as it takes itself, up to this size, and a quarter more. That
-/// is more than appends use between two checks of the free space, so the copy makes no write fail.
+/// is for the appends during a step. After it, they check the free space again.
 const LEFT_FREE_BYTES: u64 = 1 << 20;
 
 const ALL: RangeInclusive<Offset> = Offset(0)..=Offset(u64::MAX);
@@ -255,13 +255,16 @@ impl<B: Backend> Rewriter<B> {
         bytes: &mut u64,
     ) -> Result<Option<Running<B>>, BoxedError> {
         let backend = &*self.directory.begin_write()?;
+        let writer = self.truncator.commit().writer();
         let mut step = || {
             let (before, copied) = compression.bytes_so_far();
             if spares_appends {
-                let left_free = copied.min(LEFT_FREE_BYTES) + copied / 4;
+                let buffered = writer.lock()?.active().buffered_bytes();
+                let left_free = buffered + copied.min(LEFT_FREE_BYTES) + copied / 4;
                 self.directory.require_space("compress", left_free)?;
             }
             let is_complete = compression.step(&*self.segments.open(&entry)?)?;
+            writer.lock()?.recheck_space();
             *bytes = compression.bytes_so_far().0 - before;
             let removing = is_complete.then(|| self.truncator.lock());
             // A snapshot can link the store at any time, so ask as late as possible.
