@@ -2,6 +2,7 @@
 #![cfg(target_os = "linux")]
 
 use std::{
+    collections::BTreeSet,
     fs,
     io::{BufRead, BufReader, Read, Write},
     net::TcpStream,
@@ -23,17 +24,13 @@ on_both_engines!(
 
 const MEMORY: [&str; 2] = ["--memory-max", "64M"];
 
-/// Returns the numeric field `name` from `file` in the server's `/proc` directory.
-fn measured(site: &Site, file: &str, name: &str) -> u64 {
-    let text = fs::read_to_string(format!("/proc/{}/{file}", site.served().process.id())).unwrap();
-    let value = text
+/// Returns the field `name` of the server's status in `/proc`.
+fn memory_mib(site: &Site, name: &str) -> u64 {
+    let text = fs::read_to_string(format!("/proc/{}/status", site.served().process.id())).unwrap();
+    let kib = text
         .lines()
         .find_map(|line| line.strip_prefix(name)?.split_whitespace().nth(1));
-    value.unwrap().parse().unwrap()
-}
-
-fn memory_mib(site: &Site, name: &str) -> u64 {
-    measured(site, "status", name) >> 10
+    kib.unwrap().parse::<u64>().unwrap() >> 10
 }
 
 /// Sends bytes on a new connection.
@@ -134,18 +131,18 @@ fn retention_does_not_rewrite_all_producers_for_each_segment(engine: &str) {
     for producer in 0..2000 {
         site.produce("a?durability=buffered", &format!("{producer:0250}"), 0, "1");
     }
-    let (before, message) = (
-        measured(&site, "io", "wchar"),
-        format!("\"{}\"", "x".repeat(32_000)),
-    );
+    let message = format!("\"{}\"", "x".repeat(32_000));
+    let mut versions = BTreeSet::new();
     for seq in 0..100 {
         assert_eq!(
             site.produce("a?durability=written", "busy", seq, &message),
             200
         );
+        let state = fs::metadata(site.file("a", "state.json"));
+        versions.extend(state.and_then(|it| it.modified()));
     }
-    let written = measured(&site, "io", "wchar") - before;
-    assert!(written < 13_000_000, "{written} bytes written for 3.2 MB");
+    // The file has 1.2 MB, and the messages have 3.2 MB.
+    assert!((2..=5).contains(&versions.len()), "{versions:?}");
     assert!(site.ok("GET /v1/info/a", "")["lowest_offset"].as_u64() > Some(2000));
 }
 
