@@ -113,7 +113,7 @@ lint: setup-rust ## run Ruff on the Python code, and Clippy for wasm, macOS and 
 	@target/ruff/bin/ruff check --quiet && target/ruff/bin/ruff format --quiet --diff
 	@for target in $(WASM_TARGETS) wasm32-wasip2; do \
 		echo "==> Clippy for $$target" && \
-		cargo clippy $(GUEST) --target "$$target" -- -D warnings || exit; \
+		cargo clippy $(GUEST) --features shared-macros --target "$$target" -- -D warnings || exit; \
 	done
 	@echo '==> Clippy for the library without `internals`'
 	@cargo clippy --package proglog -- -D warnings

@@ -12,7 +12,8 @@
  * @property {string[]} [firefox] files of `www/test` that run in Firefox, too
  * @property {string[]} [checks] targets of make
  * @property {string[]} [afterChecks] files of `www/test` that need what the checks build
- * @property {string[]} [alone] targets of make that have deadlines, or read files that other tests write
+ * @property {string[]} [served] targets of make that test a server, with deadlines
+ * @property {string[]} [alone] targets of make that read files that other tests write
  * @property {string[]} [protocol] files of `www/test` that run the protocol's suite
  */
 
@@ -78,7 +79,8 @@ export const GROUPS = {
     programs: ["public_api"],
     checks: ["clippy", "types", "doc", "lint", "check-benchmarks", "instructions PROFILE=dev"],
     // `check-docs` copies target/doc, to which `public_api` writes.
-    alone: ["check-docs", "openapi EXAMPLES=5"],
+    alone: ["check-docs"],
+    served: ["openapi EXAMPLES=5"],
   },
 };
 

@@ -105,7 +105,11 @@ async function runSlow() {
   await runBoth({
     programs: (name) => programs.includes(name),
     rust: (built, isInLane) => built.flatMap((program) => program.jobs((test) => isInLane(test) && isListed(test))),
-    node: [...listed("firefox").map((name) => nodeJob(name, { BROWSER: "firefox" })), ...listed("files").map((name) => nodeJob(name))],
+    node: [
+      ...listed("firefox").map((name) => nodeJob(name, { BROWSER: "firefox" })),
+      ...listed("served").map(make),
+      ...listed("files").map((name) => nodeJob(name)),
+    ],
     checks: [...doctestJobs(listed("doctests")), ...listed("checks").map(make), ...listed("afterChecks").map((name) => nodeJob(name))],
     last: [...listed("protocol").map((name) => nodeJob(name)), ...listed("alone").map(make)],
   });
