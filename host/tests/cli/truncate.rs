@@ -145,3 +145,37 @@ fn what_is_not_there_cannot_be_removed(engine: &str) {
     let held = Log::open_read_only(&log.dir, Options::new()).unwrap();
     assert_eq!(held.lowest_offset(), Offset(5));
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn unreadable_segments_go_with_a_warning() {
+    use std::{
+        fs::{self, File, Permissions},
+        os::unix::{fs::PermissionsExt, process::CommandExt},
+    };
+
+    for engine in ["wasm", "native"] {
+        let log = log(engine);
+        let allow = |path: &std::path::Path, mode| {
+            fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+        };
+        allow(log.path(), 0o755);
+        allow(&log.dir, 0o777);
+        for (name, _) in files(&log.dir) {
+            let is_bad = ["5.store", "8.store"].contains(&&*name);
+            allow(&log.dir.join(name), if is_bad { 0 } else { 0o666 });
+        }
+        // Root bypasses permissions. Another user may lack access to the program's path, but not to its descriptor.
+        let mut truncate = proglog_harness::piped("/proc/self/fd/0");
+        truncate.stdin(File::open(env!("CARGO_BIN_EXE_proglog")).unwrap());
+        if rustix::process::geteuid().is_root() {
+            truncate.uid(65534).gid(65534);
+        }
+        truncate.args(["truncate", "--before", "11", "--engine", engine]);
+        let output = truncate.arg(&log.dir).output().unwrap();
+        let warnings = crate::program::stderr(&output);
+        assert!(output.status.success(), "{warnings}");
+        assert!(warnings.contains("5.store") && warnings.contains("forgets the producers"));
+        assert_eq!(values(&log), [11, 12, 13]);
+    }
+}

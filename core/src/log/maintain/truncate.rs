@@ -17,6 +17,9 @@ impl<B: Backend> Log<B> {
     /// [`Error::OffsetOutOfRange`] when `offset` is above the next offset; [`Error::Io`], which may poison
     /// the log; [`Error::ReadOnly`], [`Error::Poisoned`].
     ///
+    /// [`Error::Corrupt`] or [`Error::Io`] if the disk cannot read records whose producers the log must remember. If the
+    /// next call on this `Log` cannot read the same file, it forgets those producers, and removes the records.
+    ///
     /// # Example
     ///
     /// ```

@@ -32,6 +32,7 @@ use super::{
 use crate::{
     Error, Offset, ProducerLast, Result,
     error::BoxedError,
+    file_names::store_name,
     log::files::StateFile,
     segment::remove_file,
     steps::finish,
@@ -66,8 +67,8 @@ pub(crate) struct Producers<B: Backend> {
     file: Mutex<FileState>,
     /// Whether a record with a producer was seen. This matters only for a log without the file, as version 0.8.0 wrote.
     has_seen_any: AtomicBool,
-    /// Whether the last attempt to store the table for a removal has failed.
-    has_failed_removal: AtomicBool,
+    /// The file at which the last attempt to store the table for a removal has failed.
+    failed_file: Mutex<Option<String>>,
     reader: Arc<Reader<B>>,
     commit: Arc<GroupCommit<B>>,
     writer: Arc<Writer<B>>,
@@ -97,7 +98,7 @@ impl<B: Backend> Producers<B> {
         Self {
             file: Mutex::new(FileState::Unchecked),
             has_seen_any: false.into(),
-            has_failed_removal: false.into(),
+            failed_file: Mutex::default(),
             reader: Arc::clone(reader),
             commit: Arc::clone(commit),
             writer: Arc::clone(writer),
@@ -184,38 +185,50 @@ impl<B: Backend> Producers<B> {
     /// Makes the table independent of the records below `end`, which are durable and about to be removed. The caller
     /// holds neither the lead nor the writer's lock. A lack of space does not poison the log.
     pub(crate) fn store_before_removal(&self, end: Offset) -> Result<(), BoxedError> {
-        let searched = self.search_removed(&mut self.lock().0, end);
-        self.store_if_needed(end, searched)
+        let (mut file, _wakes) = self.lock();
+        let stored = self.search_removed(&mut file, end).and_then(|()| {
+            self.store_if_needed(&mut file, end)?;
+            *lock(&self.failed_file) = None;
+            Ok(())
+        });
+        stored.or_else(|e| self.give_up_if_repeated(&mut file, end, e))
     }
 
     /// Stores the table unless the file covers the records below `end`, or none of them is known to have a producer.
-    /// `searched` is the outcome of the search for one.
-    fn store_if_needed(
-        &self,
-        end: Offset,
-        searched: Result<(), BoxedError>,
-    ) -> Result<(), BoxedError> {
-        let (mut file, _wakes) = self.lock();
-        let stored = match searched.and_then(|()| self.is_needed_for_removal(&mut file, end)) {
-            Ok(true) => unless_damaged(self.store(&mut file, end)),
-            other => other.map(drop),
-        };
-        match stored {
-            Ok(()) => self.has_failed_removal.store(false, Relaxed),
-            // A bad sector must not keep records for ever, so the second attempt does with what it can read.
-            Err(e) if self.is_disk_error(&e) && self.has_failed_removal.swap(true, Relaxed) => {
-                let stored = self.store_readable(&mut file, end);
-                stored.or_else(|e| self.is_disk_error(&e).then_some(()).ok_or(e))?;
-            }
-            Err(e) => return Err(e),
+    fn store_if_needed(&self, file: &mut FileState, end: Offset) -> Result<(), BoxedError> {
+        if self.is_needed_for_removal(file, end)? {
+            unless_damaged(self.store(file, end))?;
+            *lock(&self.failed_file) = None;
         }
         Ok(())
+    }
+
+    /// Returns the error of a removal, unless the last one has failed at the same file. A bad sector must not keep
+    /// records for ever, so this second attempt stores what it can read.
+    fn give_up_if_repeated(
+        &self,
+        file: &mut FileState,
+        end: Offset,
+        e: BoxedError,
+    ) -> Result<(), BoxedError> {
+        let name = match &*e {
+            _ if !self.is_disk_error(&e) => return Err(e),
+            Error::Corrupt { segment, .. } => store_name(*segment),
+            Error::Io { file, .. } => file.clone(),
+            _ => return Err(e),
+        };
+        if lock(&self.failed_file).replace(name.clone()) != Some(name) {
+            return Err(e);
+        }
+        let stored = self.store_readable(file, end);
+        stored.or_else(|e| self.is_disk_error(&e).then_some(()).ok_or(e))
     }
 
     /// Returns whether the error may come from a bad sector, and so may never end.
     fn is_disk_error(&self, e: &BoxedError) -> bool {
         let is_passing = e.is_disk_full()
             || e.is_would_block()
+            || e.is_held()
             || e.is_out_of_memory()
             || e.is_out_of_descriptors();
         !is_passing && self.directory.status().may_write()
@@ -252,7 +265,9 @@ impl<B: Backend> Producers<B> {
         ) {
             self.unless_harmless(self.load().await)?;
         }
-        self.store_if_needed(end, Ok(()))
+        let (mut file, _wakes) = self.lock();
+        let stored = self.store_if_needed(&mut file, end);
+        stored.or_else(|e| self.give_up_if_repeated(&mut file, end, e))
     }
 
     /// Stores the table if the search after a crash would otherwise be long. Fails only if it poisons the log.

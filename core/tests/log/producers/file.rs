@@ -220,6 +220,33 @@ fn no_removal_gives_up_a_producer_for_a_lack_of_file_descriptors() -> Result<()>
     Ok(())
 }
 
+#[test]
+fn a_bad_segment_gives_up_no_producer_in_the_next_one() -> Result<()> {
+    let disk = FaultBackend::new();
+    write_as_0_8_0(disk.clone())?;
+    let log = Log::open_on(disk.clone(), segments_of(20))?;
+    for bad in ["0.", "20."] {
+        disk.fail_burst(0, u64::MAX, bad, false);
+        assert!(log.truncate_before(Offset(60)).is_err(), "{bad}");
+    }
+    disk.heal();
+    log.truncate_before(Offset(60))?;
+    assert_eq!(log.append(record("a", 1))?, Offset(20));
+    Ok(())
+}
+
+#[test]
+fn a_bad_sector_in_the_file_delays_gaps_only_once() -> Result<()> {
+    let disk = FaultBackend::new();
+    with_removable_batch(&disk)?.close()?;
+    disk.fail_reads(FILE, 0..1);
+    let log = open(&disk)?;
+    let gap = proglog::Gap::of(Offset(0)..=Offset(0), proglog::GapCause::Redacted);
+    assert!(log.apply_gaps(gap.as_slice()).is_err());
+    assert_eq!(log.apply_gaps(gap.as_slice())?, 1);
+    Ok(())
+}
+
 /// Writes segments of 20 records without the file. Only the record 20 has a producer.
 fn write_as_0_8_0(disk: impl Backend + Clone) -> Result<()> {
     let log = Log::open_on(disk.clone(), segments_of(20))?;

@@ -64,6 +64,8 @@ impl<B: Backend> Producers<B> {
         mut if_gap: Option<BoxedError>,
         skips_unreadable: bool,
     ) -> Result<(), BoxedError> {
+        let may_skip = |e: &BoxedError| skips_unreadable && self.is_disk_error(e);
+        let next_segment = |at| (self.segments.list().entry_after(at)).map_or(end, |it| it.base);
         let mut read_bytes = READ_BYTES;
         while at < end {
             pause().await;
@@ -98,7 +100,10 @@ impl<B: Backend> Producers<B> {
                 Err(e) if let Error::Corrupt { position, .. } = *e => {
                     // Many records in a row may be damaged, so read one at a time until a sound one is found.
                     read_bytes = 0;
-                    at = self.after_bad_bytes(at, position)?;
+                    at = match self.after_bad_bytes(at, position) {
+                        Err(e) if may_skip(&e) => next_segment(at),
+                        after => after?,
+                    };
                 }
                 Err(e) if let Error::Gap { next, .. } = *e => {
                     if_gap.take().map_or(Ok(()), Err)?;
@@ -113,10 +118,7 @@ impl<B: Backend> Producers<B> {
                     at = lowest
                 }
                 Err(e) if e.is_out_of_range() => break,
-                Err(e) if skips_unreadable && self.is_disk_error(&e) => {
-                    found.end_batch();
-                    at = (self.segments.list().entry_after(at)).map_or(end, |it| it.base);
-                }
+                Err(e) if may_skip(&e) => at = next_segment(at),
                 Err(e) => return Err(e),
             }
         }
@@ -220,8 +222,8 @@ impl<B: Backend> Producers<B> {
     /// Looks for a producer in records of one segment that a rewrite removes unread, if the log lacks the file.
     pub(crate) fn search_before_rewrite(&self, offsets: Range<Offset>) -> Result<(), BoxedError> {
         let (mut file, _wakes) = self.lock();
-        self.check_file(&mut file)?;
-        match self.lacks_file(&mut file) {
+        // If the file cannot be checked, it may be missing. The rewrite meets that error again, and decides about it.
+        match self.check_file(&mut file).is_err() || self.lacks_file(&mut file) {
             true => self.note_any_in(offsets),
             false => Ok(()),
         }

@@ -1,6 +1,6 @@
 //! Changes a log while no server is using it, and keeps the server's metadata consistent.
 
-use std::{ops::Range, path::Path, time::Duration};
+use std::{ops::Range, path::Path, thread, time::Duration};
 
 use percent_encoding::percent_decode_str;
 use proglog::{Clock, Offset, Options, ProducerLast};
@@ -76,8 +76,7 @@ impl Truncation {
         let apply = || self.apply(log);
         match (home.backend.path(), self) {
             (Some(path), Self::Before(it) | Self::Expired { before: it, .. }) => {
-                // A log removes records that it cannot read only at the second attempt.
-                let apply = || apply().or_else(|first| apply().map_err(|_| first));
+                let apply = || despite_bad_sectors(log, apply);
                 remove_records(path, log, Removal::Before(it), apply)
             }
             (Some(path), Self::After(it)) => remove_records(path, log, Removal::After(it), apply),
@@ -85,6 +84,27 @@ impl Truncation {
                 keep_senders(home, log, it).and_then(|()| apply())
             }
             (None, Self::After(_)) => apply(),
+        }
+    }
+}
+
+/// Repeats a removal from the front after a pause, because a log gives up a segment that it cannot read only at the
+/// second attempt.
+fn despite_bad_sectors(log: &dyn Engine, remove: impl Fn() -> Result<()>) -> Result<()> {
+    let mut failed_at = None;
+    loop {
+        match remove() {
+            Err(e)
+                if matches!(e.kind(), ErrorKind::Io | ErrorKind::Corrupt)
+                    && let Ok(lowest) = log.lowest_offset()
+                    && failed_at.replace(lowest) != Some(lowest) =>
+            {
+                tracing::warn!(
+                    "{e}; trying again, which forgets the producers of unreadable records"
+                );
+                thread::sleep(Duration::from_secs(1));
+            }
+            removed => return removed,
         }
     }
 }
