@@ -175,7 +175,9 @@ fn unreadable_segments_go_with_a_warning() {
         let output = truncate.arg(&log.dir).output().unwrap();
         let warnings = crate::program::stderr(&output);
         assert!(output.status.success(), "{warnings}");
-        assert!(warnings.contains("5.store") && warnings.contains("forgets the producers"));
+        for part in ["5.store", "8.store", "forgets the producers"] {
+            assert!(warnings.contains(part), "{warnings}");
+        }
         assert_eq!(values(&log), [11, 12, 13]);
     }
 }

@@ -67,8 +67,8 @@ pub(crate) struct Producers<B: Backend> {
     file: Mutex<FileState>,
     /// Whether a record with a producer was seen. This matters only for a log without the file, as version 0.8.0 wrote.
     has_seen_any: AtomicBool,
-    /// The file at which the last attempt to store the table for a removal has failed.
-    failed_file: Mutex<Option<String>>,
+    /// The files at which removals have failed to store the table, since the last one that had no error.
+    failed_files: Mutex<Vec<String>>,
     reader: Arc<Reader<B>>,
     commit: Arc<GroupCommit<B>>,
     writer: Arc<Writer<B>>,
@@ -98,7 +98,7 @@ impl<B: Backend> Producers<B> {
         Self {
             file: Mutex::new(FileState::Unchecked),
             has_seen_any: false.into(),
-            failed_file: Mutex::default(),
+            failed_files: Mutex::default(),
             reader: Arc::clone(reader),
             commit: Arc::clone(commit),
             writer: Arc::clone(writer),
@@ -188,7 +188,7 @@ impl<B: Backend> Producers<B> {
         let (mut file, _wakes) = self.lock();
         let stored = self.search_removed(&mut file, end).and_then(|()| {
             self.store_if_needed(&mut file, end)?;
-            *lock(&self.failed_file) = None;
+            lock(&self.failed_files).clear();
             Ok(())
         });
         stored.or_else(|e| self.give_up_if_repeated(&mut file, end, e))
@@ -198,30 +198,45 @@ impl<B: Backend> Producers<B> {
     fn store_if_needed(&self, file: &mut FileState, end: Offset) -> Result<(), BoxedError> {
         if self.is_needed_for_removal(file, end)? {
             unless_damaged(self.store(file, end))?;
-            *lock(&self.failed_file) = None;
+            lock(&self.failed_files).clear();
         }
         Ok(())
     }
 
-    /// Returns the error of a removal, unless the last one has failed at the same file. A bad sector must not keep
-    /// records for ever, so this second attempt stores what it can read.
+    /// Returns the error of a removal, unless an earlier one has failed at the same file. A bad sector must not keep
+    /// records for ever, so this attempt stores the table without such files.
     fn give_up_if_repeated(
         &self,
         file: &mut FileState,
         end: Offset,
         e: BoxedError,
     ) -> Result<(), BoxedError> {
-        let name = match &*e {
-            _ if !self.is_disk_error(&e) => return Err(e),
-            Error::Corrupt { segment, .. } => store_name(*segment),
-            Error::Io { file, .. } => file.clone(),
-            _ => return Err(e),
-        };
-        if lock(&self.failed_file).replace(name.clone()) != Some(name) {
+        if !self.note_failure(&e) {
             return Err(e);
         }
-        let stored = self.store_readable(file, end);
-        stored.or_else(|e| self.is_disk_error(&e).then_some(()).ok_or(e))
+        let count = || lock(&self.failed_files).len();
+        let known = count();
+        match self.store_readable(file, end) {
+            // If the count has grown, the search has noted this error as the first of its file.
+            Err(e) if count() == known && self.note_failure(&e) => Ok(()),
+            stored => stored,
+        }
+    }
+
+    /// Notes the file of an error of the disk, and returns whether it was noted before.
+    fn note_failure(&self, e: &BoxedError) -> bool {
+        let name = match &**e {
+            _ if !self.is_disk_error(e) => return false,
+            Error::Corrupt { segment, .. } => store_name(*segment),
+            Error::Io { file, .. } => file.clone(),
+            _ => return false,
+        };
+        let mut failed = lock(&self.failed_files);
+        let is_known = failed.contains(&name);
+        if !is_known {
+            failed.push(name);
+        }
+        is_known
     }
 
     /// Returns whether the error may come from a bad sector, and so may never end.

@@ -224,11 +224,11 @@ fn no_removal_gives_up_a_producer_for_a_lack_of_file_descriptors() -> Result<()>
 fn a_bad_segment_gives_up_no_producer_in_the_next_one() -> Result<()> {
     let disk = FaultBackend::new();
     write_as_0_8_0(disk.clone())?;
+    disk.fail_reads("0.store", 0..1);
     let log = Log::open_on(disk.clone(), segments_of(20))?;
-    for bad in ["0.", "20."] {
-        disk.fail_burst(0, u64::MAX, bad, false);
-        assert!(log.truncate_before(Offset(60)).is_err(), "{bad}");
-    }
+    assert!(log.truncate_before(Offset(60)).is_err());
+    disk.fail_burst(0, u64::MAX, "20.", false);
+    assert!(log.truncate_before(Offset(60)).is_err());
     disk.heal();
     log.truncate_before(Offset(60))?;
     assert_eq!(log.append(record("a", 1))?, Offset(20));

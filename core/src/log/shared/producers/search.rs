@@ -19,7 +19,8 @@ use crate::{
 const READ_BYTES: usize = 256 << 10;
 
 impl<B: Backend> Producers<B> {
-    /// Builds the table of the records below `end`. Fails at an unreadable one, unless it `skips_unreadable`.
+    /// Builds the table of the records below `end`. Fails at an unreadable one, unless it `skips_unreadable`
+    /// and a removal has failed at that file before.
     pub(super) async fn search(
         &self,
         end: Offset,
@@ -44,7 +45,7 @@ impl<B: Backend> Producers<B> {
         let mut from = checkpoint.end.max(lowest);
         if checkpoint.is_partial && lowest < from.min(end) {
             from = match self.window_start(next, WINDOW) {
-                Err(e) if skips_unreadable && self.is_disk_error(&e) => lowest,
+                Err(e) if skips_unreadable && self.note_failure(&e) => lowest,
                 start => from.min(start?),
             };
         }
@@ -64,7 +65,7 @@ impl<B: Backend> Producers<B> {
         mut if_gap: Option<BoxedError>,
         skips_unreadable: bool,
     ) -> Result<(), BoxedError> {
-        let may_skip = |e: &BoxedError| skips_unreadable && self.is_disk_error(e);
+        let may_skip = |e: &BoxedError| skips_unreadable && self.note_failure(e);
         let next_segment = |at| (self.segments.list().entry_after(at)).map_or(end, |it| it.base);
         let mut read_bytes = READ_BYTES;
         while at < end {
@@ -92,7 +93,7 @@ impl<B: Backend> Producers<B> {
                         at = at.next();
                     }
                 }
-                Err(e) if e.is_unreadable() && !skips_unreadable => return Err(e),
+                Err(e) if e.is_unreadable() && !may_skip(&e) => return Err(e),
                 Err(e) if e.is_missing() => {
                     let after = self.segments.after_damage(&e).unwrap_or(end);
                     at = after.max(at.next());

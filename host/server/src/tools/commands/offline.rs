@@ -1,6 +1,6 @@
 //! Changes a log while no server is using it, and keeps the server's metadata consistent.
 
-use std::{ops::Range, path::Path, thread, time::Duration};
+use std::{collections::HashSet, ops::Range, path::Path, thread, time::Duration};
 
 use percent_encoding::percent_decode_str;
 use proglog::{Clock, Offset, Options, ProducerLast};
@@ -76,7 +76,7 @@ impl Truncation {
         let apply = || self.apply(log);
         match (home.backend.path(), self) {
             (Some(path), Self::Before(it) | Self::Expired { before: it, .. }) => {
-                let apply = || despite_bad_sectors(log, apply);
+                let apply = || despite_bad_sectors(apply);
                 remove_records(path, log, Removal::Before(it), apply)
             }
             (Some(path), Self::After(it)) => remove_records(path, log, Removal::After(it), apply),
@@ -90,17 +90,16 @@ impl Truncation {
 
 /// Repeats a removal from the front after a pause, because a log gives up a segment that it cannot read only at the
 /// second attempt.
-fn despite_bad_sectors(log: &dyn Engine, remove: impl Fn() -> Result<()>) -> Result<()> {
-    let mut failed_at = None;
+fn despite_bad_sectors(remove: impl Fn() -> Result<()>) -> Result<()> {
+    let mut errors = HashSet::new();
     loop {
         match remove() {
             Err(e)
                 if matches!(e.kind(), ErrorKind::Io | ErrorKind::Corrupt)
-                    && let Ok(lowest) = log.lowest_offset()
-                    && failed_at.replace(lowest) != Some(lowest) =>
+                    && errors.insert(e.to_string()) =>
             {
                 tracing::warn!(
-                    "{e}; trying again, which forgets the producers of unreadable records"
+                    "{e}; trying again, which forgets the producers of removed records that stay unreadable"
                 );
                 thread::sleep(Duration::from_secs(1));
             }
