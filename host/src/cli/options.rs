@@ -160,7 +160,7 @@ pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
 /// Parses a duration: `90s`, `36h`, `7d`, `1h 30m`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = wire::parse_duration(text).inspect(|_| note_months(text));
-    duration.ok_or_else(|| "give a duration such as 90s, 1h 30m or 7d, with the largest unit first and only whole days".to_owned())
+    duration.ok_or_else(|| "give a duration, such as 90s, 36h or 7d, with the largest unit first and only whole days".to_owned())
 }
 
 fn note_months(text: &str) {
