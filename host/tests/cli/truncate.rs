@@ -148,7 +148,7 @@ fn what_is_not_there_cannot_be_removed(engine: &str) {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn unreadable_segments_go_with_a_warning() {
+fn a_segment_with_wrong_permissions_is_not_given_up() {
     use std::{
         fs::{self, File, Permissions},
         os::unix::{fs::PermissionsExt, process::CommandExt},
@@ -162,7 +162,7 @@ fn unreadable_segments_go_with_a_warning() {
         allow(log.path(), 0o755);
         allow(&log.dir, 0o777);
         for (name, _) in files(&log.dir) {
-            let is_bad = ["5.store", "8.store"].contains(&&*name);
+            let is_bad = name == "5.store";
             allow(&log.dir.join(name), if is_bad { 0 } else { 0o666 });
         }
         // Root bypasses permissions. Another user may lack access to the program's path, but not to its descriptor.
@@ -173,11 +173,10 @@ fn unreadable_segments_go_with_a_warning() {
         }
         truncate.args(["truncate", "--before", "11", "--engine", engine]);
         let output = truncate.arg(&log.dir).output().unwrap();
-        let warnings = crate::program::stderr(&output);
-        assert!(output.status.success(), "{warnings}");
-        for part in ["5.store", "8.store", "forgets the producers"] {
-            assert!(warnings.contains(part), "{warnings}");
-        }
-        assert_eq!(values(&log), [11, 12, 13]);
+        let error = crate::program::stderr(&output);
+        assert_eq!(output.status.code(), Some(4), "{error}");
+        assert!(error.contains("5.store: Permission denied"), "{error}");
+        allow(&log.dir.join("5.store"), 0o666);
+        assert_eq!(values(&log), Vec::from_iter(5..14));
     }
 }

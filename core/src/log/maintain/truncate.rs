@@ -18,7 +18,7 @@ impl<B: Backend> Log<B> {
     /// the log; [`Error::ReadOnly`], [`Error::Poisoned`].
     ///
     /// [`Error::Corrupt`] or [`Error::Io`] if the disk cannot read records whose producers the log must remember. If the
-    /// next call on this `Log` cannot read the same file, it forgets those producers, and removes the records.
+    /// disk fails at the same file in the next call on this `Log`, that forgets those producers, and removes the records.
     ///
     /// # Example
     ///

@@ -245,7 +245,8 @@ impl<B: Backend> Producers<B> {
             || e.is_would_block()
             || e.is_held()
             || e.is_out_of_memory()
-            || e.is_out_of_descriptors();
+            || e.is_out_of_descriptors()
+            || is_of_kind(e, io::ErrorKind::PermissionDenied);
         !is_passing && self.directory.status().may_write()
     }
 

@@ -99,7 +99,7 @@ fn despite_bad_sectors(remove: impl Fn() -> Result<()>) -> Result<()> {
                     && errors.insert(e.to_string()) =>
             {
                 tracing::warn!(
-                    "{e}; trying again, which forgets the producers of removed records that stay unreadable"
+                    "{e}; trying again, which forgets the producers of removed records if the disk is at fault"
                 );
                 thread::sleep(Duration::from_secs(1));
             }
