@@ -152,6 +152,15 @@ impl Error {
         }
     }
 
+    /// Returns whether the record of this [`ErrorKind::Corrupt`] may be intact, and the disk has only failed to deliver it.
+    #[doc(hidden)]
+    pub fn is_unreadable(&self) -> bool {
+        matches!(
+            self.details.fields.0.as_deref(),
+            Some(ErrorFields::Corrupt { reason, .. }) if *reason == proglog::Damaged::Unreadable
+        )
+    }
+
     /// Sets the flag that [`Error::is_refusal`] returns.
     #[doc(hidden)]
     pub fn with_refusal(mut self, is_refusal: bool) -> Self {

@@ -1,6 +1,6 @@
 //! Iterates over a log's *sound* (undamaged) records, skipping gaps and damage.
 
-use std::ops::Range;
+use std::{cell::OnceCell, ops::Range};
 
 use proglog::{
     Offset, Record,
@@ -21,7 +21,7 @@ pub(crate) fn past_gaps(engine: &dyn Engine, mut offset: Offset) -> Offset {
 }
 
 /// Calls `visit` for each undamaged record in a range of offsets. Returns the error of the first damaged record, if
-/// any.
+/// any. Fails if the disk does not deliver a record, because that one may be intact.
 pub fn sound_records(
     engine: &dyn Engine,
     offsets: Range<Offset>,
@@ -29,13 +29,20 @@ pub fn sound_records(
 ) -> Result<Option<Error>> {
     let offsets =
         offsets.start.max(engine.lowest_offset()?)..offsets.end.min(engine.next_offset()?);
-    let mut damage = None;
-    let visit = |_, record: Result<&Record>| match record {
+    let (mut damage, unreadable) = (None, OnceCell::new());
+    let visit = |offset, record: Result<&Record>| match record {
         Ok(record) => visit(record),
+        Err(error) if error.is_unreadable() => _ = unreadable.set(offset),
         Err(error) => drop(damage.get_or_insert(error)),
     };
-    walk(engine, offsets, BATCH_BYTES, || true, visit)?;
-    Ok(damage)
+    let is_wanted = || unreadable.get().is_none();
+    walk(engine, offsets, BATCH_BYTES, is_wanted, visit)?;
+    unreadable.get().map_or(Ok(damage), |offset| {
+        let message = format!(
+            "the disk does not deliver the record at offset {offset}; try again, or repair the log to give it up"
+        );
+        Err(Error::new(ErrorKind::Io, message))
+    })
 }
 
 /// Calls `visit` for each record in `offsets`, with its offset and either the record or a corruption error. If the

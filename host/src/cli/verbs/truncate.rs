@@ -7,10 +7,7 @@ use proglog::{Offset, Retention, report::SegmentSummary};
 use proglog_engine::{Engine, ErrorKind, wire::CLOSED_HEADER};
 use proglog_server::metadata::{Truncation, check_truncation};
 
-use super::{
-    redact::name_the_flag,
-    serve::log_format::{LogLevel, log_to_stderr},
-};
+use super::redact::name_the_flag;
 use crate::cli::{
     failure::{Done, Failure},
     offsets::Stretch,
@@ -109,7 +106,6 @@ impl Truncate {
             predict(target, &*log, truncation, &before, &segments)?
         } else {
             log.close()?;
-            log_to_stderr(Default::default(), LogLevel::Warn);
             (target.truncate(truncation, self.keep_state))
                 .map_err(|it| with_advice(it, target.path()))?;
             let after = bounds(&*target.open_without_waiting()?)?;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use proglog::{Options, Retention};
 
-use super::{A, produced};
+use super::{A, produced, text_call};
 use crate::{
     EngineKind, Mode, StreamLimits, Streams,
     log::JournalLimits,
     simulator::{
-        client::Call, damage::directory, request::Change, simulation::Simulation,
+        client::Call, damage::directory, plan::Plan, request::Change, simulation::Simulation,
         warnings::warnings,
     },
     storage::home::disk::Disk,
@@ -36,6 +36,30 @@ fn an_owner_is_not_charged_for_effects_that_a_checkpoint_has_dropped() {
     assert_eq!(simulation.call("POST", "two").0, 204);
     assert!(simulation.disk.read(&state).unwrap().len() < bytes / 2);
     simulation.server().check_accounts(true).unwrap();
+}
+
+#[test]
+fn failed_reads_after_a_kill_hide_no_producer_of_a_stream() {
+    let mut simulation = Simulation::scripted(Plan::use_tiny_segments);
+    let pay = |simulation: &Simulation| {
+        let call = text_call("POST", A, "pay").header("producer-id", Some("till"));
+        let call = (call.header("producer-epoch", Some(0))).header("producer-seq", Some(0));
+        simulation.ask(&call)
+    };
+    assert_eq!(simulation.call("PUT", "one").0, 201);
+    assert_eq!(pay(&simulation).status, 200);
+    for _ in 0..3 {
+        assert_eq!(simulation.call("POST", "-").0, 204);
+    }
+    simulation.end_process();
+    let files = simulation.disk.volume().files(&directory(A)).unwrap();
+    files.fail_burst(0, u64::MAX, "1.store", false);
+    simulation.start().unwrap();
+    let refused = pay(&simulation);
+    assert_eq!(refused.status, 500, "{refused}");
+    files.heal();
+    assert_eq!(pay(&simulation).status, 204);
+    assert_eq!(simulation.call("GET", ""), (200, "onepay---".to_owned()));
 }
 
 #[test]

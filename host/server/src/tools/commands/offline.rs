@@ -1,6 +1,6 @@
 //! Changes a log while no server is using it, and keeps the server's metadata consistent.
 
-use std::{collections::HashSet, ops::Range, path::Path, thread, time::Duration};
+use std::{ops::Range, path::Path, time::Duration};
 
 use percent_encoding::percent_decode_str;
 use proglog::{Clock, Offset, Options, ProducerLast};
@@ -76,7 +76,6 @@ impl Truncation {
         let apply = || self.apply(log);
         match (home.backend.path(), self) {
             (Some(path), Self::Before(it) | Self::Expired { before: it, .. }) => {
-                let apply = || despite_bad_sectors(apply);
                 remove_records(path, log, Removal::Before(it), apply)
             }
             (Some(path), Self::After(it)) => remove_records(path, log, Removal::After(it), apply),
@@ -84,26 +83,6 @@ impl Truncation {
                 keep_senders(home, log, it).and_then(|()| apply())
             }
             (None, Self::After(_)) => apply(),
-        }
-    }
-}
-
-/// Repeats a removal from the front after a pause, because a log gives up a segment that it cannot read only at the
-/// second attempt.
-fn despite_bad_sectors(remove: impl Fn() -> Result<()>) -> Result<()> {
-    let mut errors = HashSet::new();
-    loop {
-        match remove() {
-            Err(e)
-                if matches!(e.kind(), ErrorKind::Io | ErrorKind::Corrupt)
-                    && errors.insert(e.to_string()) =>
-            {
-                tracing::warn!(
-                    "{e}; trying again, which forgets the producers of removed records if the disk is at fault"
-                );
-                thread::sleep(Duration::from_secs(1));
-            }
-            removed => return removed,
         }
     }
 }
