@@ -2,13 +2,12 @@
 
 #[cfg(not(target_family = "wasm"))]
 use std::time::Duration;
-use std::{fmt, io, sync::Arc};
+use std::{fmt, sync::Arc};
 
 use super::shared::{Shared, consumers::Progress};
 use crate::{
     Error, Log, Next, Offset, Result, Subscription,
     error::BoxedError,
-    file_names::store_name,
     report::ConsumerSummary,
     storage::{Backend, DefaultBackend},
 };
@@ -266,14 +265,8 @@ pub fn consumer_error(error: Error) -> (Error, Option<Offset>) {
             (error, Some(next))
         }
         // The record may be intact, and a queue would remove it after the next commit.
-        Error::Corrupt {
-            segment, offset, ..
-        } if error.is_unreadable() => {
-            let why = format!(
-                "the disk does not deliver the record at offset {offset}; try again, or repair the log to give it up"
-            );
-            let error = Error::io("read", store_name(segment), io::Error::other(why));
-            (error.into(), Some(offset))
+        Error::Corrupt { offset, .. } if let Some(failed) = error.as_failed_read() => {
+            (failed.into(), Some(offset))
         }
         _ => (error, None),
     }

@@ -17,8 +17,8 @@ impl<B: Backend> Log<B> {
     /// [`Error::OffsetOutOfRange`] when `offset` is above the next offset; [`Error::Io`], which may poison
     /// the log; [`Error::ReadOnly`], [`Error::Poisoned`].
     ///
-    /// [`Error::Corrupt`] or [`Error::Io`] if the disk cannot read records whose producers the log must remember. If the
-    /// disk fails at the same file in the next call on this `Log`, that forgets those producers, and removes the records.
+    /// [`Error::Io`] if the disk cannot read records that may have a producer, which the log must remember. Nothing is
+    /// removed then. Try again, or repair the log.
     ///
     /// # Example
     ///

@@ -5,7 +5,8 @@
 //!
 //! * It is created before the first record of a producer. Version 0.8.0 did not do so. A log without the file therefore
 //!   looks for producers in the records that it had when it was opened, as it removes them.
-//! * It covers every record before that record is removed, and covers only durable records.
+//! * It covers every record before that record is removed, and covers only durable records. A removal that cannot read
+//!   what it needs for that fails. Only a repair forgets a producer.
 //! * It is corrected when the log has lost records at its end, before their offsets are used again.
 
 mod search;
@@ -32,7 +33,6 @@ use super::{
 use crate::{
     Error, Offset, ProducerLast, Result,
     error::BoxedError,
-    file_names::store_name,
     log::files::StateFile,
     segment::remove_file,
     steps::finish,
@@ -67,8 +67,6 @@ pub(crate) struct Producers<B: Backend> {
     file: Mutex<FileState>,
     /// Whether a record with a producer was seen. This matters only for a log without the file, as version 0.8.0 wrote.
     has_seen_any: AtomicBool,
-    /// The files at which removals have failed to store the table, since the last one that had no error.
-    failed_files: Mutex<Vec<String>>,
     reader: Arc<Reader<B>>,
     commit: Arc<GroupCommit<B>>,
     writer: Arc<Writer<B>>,
@@ -98,7 +96,6 @@ impl<B: Backend> Producers<B> {
         Self {
             file: Mutex::new(FileState::Unchecked),
             has_seen_any: false.into(),
-            failed_files: Mutex::default(),
             reader: Arc::clone(reader),
             commit: Arc::clone(commit),
             writer: Arc::clone(writer),
@@ -139,7 +136,7 @@ impl<B: Backend> Producers<B> {
     pub(crate) async fn load(&self) -> Result<(), BoxedError> {
         let missing = self.writer.lock()?.missing_producers();
         if let Some((end, removals)) = missing {
-            let found = self.search(end, false).await?;
+            let found = self.search(end).await?;
             if found.end() > Offset(0) {
                 self.note_seen();
             }
@@ -153,7 +150,7 @@ impl<B: Backend> Producers<B> {
         let mut retries = Retries::default();
         loop {
             let list = self.segments.list_owned();
-            match finish(self.search(list.next_offset(), false)) {
+            match finish(self.search(list.next_offset())) {
                 Err(e) if is_transient(&e) => {
                     if !self.reader.should_retry(&list, Some(&e), &mut retries)? {
                         return Err(e);
@@ -186,57 +183,28 @@ impl<B: Backend> Producers<B> {
     /// holds neither the lead nor the writer's lock. A lack of space does not poison the log.
     pub(crate) fn store_before_removal(&self, end: Offset) -> Result<(), BoxedError> {
         let (mut file, _wakes) = self.lock();
-        let stored = self.search_removed(&mut file, end).and_then(|()| {
-            self.store_if_needed(&mut file, end)?;
-            lock(&self.failed_files).clear();
-            Ok(())
-        });
-        stored.or_else(|e| self.give_up_if_repeated(&mut file, end, e))
+        self.search_removed(&mut file, end)?;
+        self.store_if_needed(&mut file, end)
     }
 
     /// Stores the table unless the file covers the records below `end`, or none of them is known to have a producer.
     fn store_if_needed(&self, file: &mut FileState, end: Offset) -> Result<(), BoxedError> {
         if self.is_needed_for_removal(file, end)? {
             unless_damaged(self.store(file, end))?;
-            lock(&self.failed_files).clear();
         }
         Ok(())
     }
 
-    /// Returns the error of a removal, unless an earlier one has failed at the same file. A bad sector must not keep
-    /// records for ever, so this attempt stores the table without such files.
-    fn give_up_if_repeated(
-        &self,
-        file: &mut FileState,
-        end: Offset,
-        e: BoxedError,
-    ) -> Result<(), BoxedError> {
-        if !self.note_failure(&e) {
-            return Err(e);
+    /// Lets a size limit that has no room left remove unreadable records below `end`, if the log shows no sign of a
+    /// producer. They may hide one, so the log gets a damaged file, and refuses producers until a repair.
+    pub(crate) fn allow_unread_removal(&self, end: Offset) -> Result<(), BoxedError> {
+        let (mut file, _wakes) = self.lock();
+        let mut search = || self.search_removed(&mut file, end);
+        let is_unreadable = (search().or_else(|_| search())).is_err_and(|e| self.is_disk_error(&e));
+        if is_unreadable && !self.has_seen_any.load(Relaxed) && self.lacks_file(&mut file) {
+            self.replace(&mut file, &[], end)?;
         }
-        let count = || lock(&self.failed_files).len();
-        let known = count();
-        match self.store_readable(file, end) {
-            // If the count has grown, the search has noted this error as the first of its file.
-            Err(e) if count() == known && self.note_failure(&e) => Ok(()),
-            stored => stored,
-        }
-    }
-
-    /// Notes the file of an error of the disk, and returns whether it was noted before.
-    fn note_failure(&self, e: &BoxedError) -> bool {
-        let name = match &**e {
-            _ if !self.is_disk_error(e) => return false,
-            Error::Corrupt { segment, .. } => store_name(*segment),
-            Error::Io { file, .. } => file.clone(),
-            _ => return false,
-        };
-        let mut failed = lock(&self.failed_files);
-        let is_known = failed.contains(&name);
-        if !is_known {
-            failed.push(name);
-        }
-        is_known
+        Ok(())
     }
 
     /// Returns whether the error may come from a bad sector, and so may never end.
@@ -248,13 +216,6 @@ impl<B: Backend> Producers<B> {
             || e.is_out_of_descriptors()
             || is_of_kind(e, io::ErrorKind::PermissionDenied);
         !is_passing && self.directory.status().may_write()
-    }
-
-    /// Stores the batches below `end` that can be read. The file is then partial, so that no later search skips the rest.
-    fn store_readable(&self, file: &mut FileState, end: Offset) -> Result<(), BoxedError> {
-        let mut checkpoint = Checkpoint::of(&finish(self.search(end, true))?, end)?;
-        checkpoint.is_partial = true;
-        self.write(file, &checkpoint)
     }
 
     /// Takes the checksum of a record out of the file, after a rewrite of the segment that ends at `end` has removed it.
@@ -281,9 +242,7 @@ impl<B: Backend> Producers<B> {
         ) {
             self.unless_harmless(self.load().await)?;
         }
-        let (mut file, _wakes) = self.lock();
-        let stored = self.store_if_needed(&mut file, end);
-        stored.or_else(|e| self.give_up_if_repeated(&mut file, end, e))
+        self.store_if_needed(&mut self.lock().0, end)
     }
 
     /// Stores the table if the search after a crash would otherwise be long. Fails only if it poisons the log.
@@ -429,20 +388,30 @@ impl<B: Backend> Producers<B> {
         self.write(file, &checkpoint)
     }
 
-    /// Durably replaces the file. Only a failed sync of the directory poisons the log.
     fn write(&self, file: &mut FileState, checkpoint: &Checkpoint) -> Result<(), BoxedError> {
-        // After a failure, the directory may have either file, or none.
         self.note_seen();
         *file = FileState::Unchecked;
         let last = self.record_before(checkpoint.end).ok();
         let bytes = checkpoint.encode(last.as_ref())?;
+        self.replace(file, &bytes, checkpoint.covers())
+    }
+
+    /// Durably replaces the file. Only a failed sync of the directory poisons the log.
+    fn replace(
+        &self,
+        file: &mut FileState,
+        bytes: &[u8],
+        covers: Offset,
+    ) -> Result<(), BoxedError> {
+        // After a failure, the directory may have either file, or none.
+        *file = FileState::Unchecked;
         *file = self.directory.write_retryable(|backend| {
             self.segments.check_in_place()?;
-            match FILE.replace(backend, &bytes) {
+            match FILE.replace(backend, bytes) {
                 Err(e) if e.is_unchanged() && is_of_kind(&e, Unsupported) => {
                     Ok(FileState::Unwanted)
                 }
-                replaced => replaced.map(|()| FileState::Covers(checkpoint.covers())),
+                replaced => replaced.map(|()| FileState::Covers(covers)),
             }
         })?;
         Ok(())

@@ -184,15 +184,19 @@ fn a_log_without_the_file_reads_only_the_older_records_that_it_removes() -> Resu
 
 #[test]
 fn a_failed_read_hides_no_producer_of_a_log_of_0_8_0() -> Result<()> {
-    // The producer is in 20.store. The second removal gives up the bad segment.
-    for (removals, bad) in [(1, "20."), (2, "0."), (2, "40.")] {
+    // The producer is in 20.store.
+    for bad in ["0.", "20.", "40.", ""] {
         for fails_to_open in [false, true] {
             let disk = FaultBackend::new();
             write_as_0_8_0(disk.clone())?;
             let log = Log::open_on(disk.clone(), segments_of(20))?;
             disk.fail_burst(0, u64::MAX, bad, fails_to_open);
-            let removed = (0..removals).map(|_| log.truncate_before(Offset(60)).is_ok());
-            assert_eq!(Vec::from_iter(removed), [false, true][..removals], "{bad}");
+            for _ in 0..5 {
+                log.truncate_before(Offset(60)).unwrap_err();
+                let limit = Retention::new().bytes_max(1);
+                log.enforce_retention_with(&limit, None).unwrap_err();
+            }
+            assert_eq!(log.lowest_offset(), Offset(0), "{bad}");
             disk.heal();
             log.truncate_before(Offset(60))?;
             let log = Log::open_on(disk.killed(), segments_of(20))?;
@@ -200,6 +204,11 @@ fn a_failed_read_hides_no_producer_of_a_log_of_0_8_0() -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Segments of 20 records, of which a few fit.
+fn limited() -> Options {
+    segments_of(20).retention(Retention::new().bytes_max(64 << 10))
 }
 
 #[test]
@@ -211,9 +220,10 @@ fn no_removal_gives_up_a_producer_for_a_lack_of_file_descriptors() -> Result<()>
         .failing(move |_, file| file == "20.store" && failing.load(Relaxed));
     disk.error = || rustix::io::Errno::MFILE.into();
     write_as_0_8_0(disk.clone())?;
-    let log = Log::open_on(disk, segments_of(20))?;
+    let log = Log::open_on(disk, limited())?;
     fails.store(true, Relaxed);
     assert!((0..3).all(|_| log.truncate_before(Offset(60)).is_err()));
+    (0..1000).for_each(|_| drop(log.append(&[7; 100])));
     fails.store(false, Relaxed);
     log.truncate_before(Offset(60))?;
     assert_eq!(log.append(record("a", 1))?, Offset(20));
@@ -221,29 +231,61 @@ fn no_removal_gives_up_a_producer_for_a_lack_of_file_descriptors() -> Result<()>
 }
 
 #[test]
-fn a_bad_segment_gives_up_no_producer_in_the_next_one() -> Result<()> {
+fn a_size_limit_that_passes_unreadable_records_refuses_producers_until_a_repair() -> Result<()> {
     let disk = FaultBackend::new();
     write_as_0_8_0(disk.clone())?;
-    disk.fail_reads("0.store", 0..1);
-    let log = Log::open_on(disk.clone(), segments_of(20))?;
-    assert!(log.truncate_before(Offset(60)).is_err());
+    let log = Log::open_on(disk.clone(), limited())?;
     disk.fail_burst(0, u64::MAX, "20.", false);
-    assert!(log.truncate_before(Offset(60)).is_err());
+    // Without threads, appends report the failed removals until the limit has no room left.
+    (0..1000).for_each(|_| drop(log.append(&[7; 100])));
+    (0..100).try_for_each(|_| log.append(&[7; 100]).map(drop))?;
     disk.heal();
-    log.truncate_before(Offset(60))?;
-    assert_eq!(log.append(record("a", 1))?, Offset(20));
+    let next = log.next_offset();
+    assert!(log.lowest_offset() > Offset(500));
+    let killed = open(&disk.killed())?;
+    for log in [killed, log] {
+        let refused = log.append(record("a", 1)).unwrap_err();
+        assert!(refused.to_string().contains("repair the log"), "{refused}");
+        assert!(!log.verify()?.is_sound());
+        log.close()?;
+    }
+    assert_eq!(Log::repair_on(disk.clone(), limited())?.files, [FILE]);
+    assert_eq!(open(&disk)?.append(record("a", 1))?, next);
     Ok(())
 }
 
 #[test]
-fn a_bad_sector_in_the_file_delays_gaps_only_once() -> Result<()> {
+fn a_size_limit_waits_for_unreadable_records_of_a_log_with_producers() -> Result<()> {
     let disk = FaultBackend::new();
-    with_removable_batch(&disk)?.close()?;
-    disk.fail_reads(FILE, 0..1);
-    let log = open(&disk)?;
-    let gap = proglog::Gap::of(Offset(0)..=Offset(0), proglog::GapCause::Redacted);
-    assert!(log.apply_gaps(gap.as_slice()).is_err());
-    assert_eq!(log.apply_gaps(gap.as_slice())?, 1);
+    let log = Log::open_on(disk.clone(), segments_of(20).segment_bytes_max(20_000))?;
+    log.append(record("a", 1))?;
+    fill(&log, 100)?;
+    let disk = disk.killed();
+    let log = Log::open_on(disk.clone(), limited())?;
+    disk.fail_burst(0, u64::MAX, "0.", false);
+    (0..1000).for_each(|_| drop(log.append(&[7; 100])));
+    assert_eq!(log.lowest_offset(), Offset(0));
+    disk.heal();
+    log.enforce_retention()?;
+    assert!(log.lowest_offset() > Offset(0));
+    assert_eq!(open(&disk.killed())?.append(record("a", 1))?, Offset(0));
+    Ok(())
+}
+
+#[test]
+fn no_removal_replaces_a_file_that_it_cannot_read() -> Result<()> {
+    for remove in REMOVALS {
+        let disk = FaultBackend::new();
+        with_removable_batch(&disk)?.close()?;
+        disk.fail_burst(0, u64::MAX, FILE, false);
+        let log = Log::open_on(disk.clone(), small())?;
+        // A compaction reports the failure in its result.
+        (0..5).for_each(|_| drop(remove(&log)));
+        log.read(Offset(1))?;
+        disk.heal();
+        remove(&log)?;
+        assert_eq!(log.append_batch(batch("a", &[1, 2]))?, offsets(0..2));
+    }
     Ok(())
 }
 
@@ -591,7 +633,7 @@ fn shipping_replaces_the_last_records_of_a_destination_if_damage_takes_them() ->
 }
 
 #[test]
-fn a_bad_sector_delays_a_removal_only_once() -> Result<()> {
+fn a_removal_gets_past_a_bad_sector_after_a_repair() -> Result<()> {
     for bad in ["20.store", "60.store", "proglog.producers"] {
         let options = segments_of(20).segment_bytes_max(20_000);
         let disk = FaultBackend::new();
@@ -600,15 +642,24 @@ fn a_bad_sector_delays_a_removal_only_once() -> Result<()> {
         (1..100).try_for_each(|_| log.append(&[7; 500]).map(drop))?;
         let disk = disk.killed();
         disk.fail_reads(bad, 0..1);
-        let log = Log::open_on(disk, options)?;
+        let log = Log::open_on(disk.clone(), options.clone())?;
         assert!(!log.verify()?.is_sound(), "{bad}");
-        assert!(log.truncate_before(Offset(40)).is_err(), "{bad}");
+        for _ in 0..5 {
+            let refused = log.truncate_before(Offset(40)).unwrap_err();
+            assert!(refused.to_string().contains("repair the log"), "{refused}");
+        }
+        log.close()?;
+        if bad == FILE {
+            // As the error advises.
+            Log::repair_on(disk.clone(), options.clone()).unwrap_err();
+            disk.remove(FILE).unwrap();
+        }
+        Log::repair_on(disk.clone(), options.clone())?;
+        let log = Log::open_on(disk, options)?;
         log.truncate_before(Offset(40))?;
         assert_eq!(log.lowest_offset(), Offset(40), "{bad}");
-        if bad == "20.store" {
-            let retry = NewRecord::new("pay").producer("till", 1);
-            assert_eq!(log.append(retry)?, Offset(0));
-        }
+        let retry = NewRecord::new("pay").producer("till", 1);
+        assert_eq!(log.append(retry)?, Offset(0), "{bad}");
     }
     Ok(())
 }

@@ -19,13 +19,8 @@ use crate::{
 const READ_BYTES: usize = 256 << 10;
 
 impl<B: Backend> Producers<B> {
-    /// Builds the table of the records below `end`. Fails at an unreadable one, unless it `skips_unreadable`
-    /// and a removal has failed at that file before.
-    pub(super) async fn search(
-        &self,
-        end: Offset,
-        skips_unreadable: bool,
-    ) -> Result<ProducerTable, BoxedError> {
+    /// Builds the table of the records below `end`.
+    pub(super) async fn search(&self, end: Offset) -> Result<ProducerTable, BoxedError> {
         let list = self.segments.list_owned();
         let (lowest, next) = (list.lowest(), list.next_offset());
         drop(list);
@@ -44,18 +39,14 @@ impl<B: Backend> Producers<B> {
         }
         let mut from = checkpoint.end.max(lowest);
         if checkpoint.is_partial && lowest < from.min(end) {
-            from = match self.window_start(next, WINDOW) {
-                Err(e) if skips_unreadable && self.note_failure(&e) => lowest,
-                start => from.min(start?),
-            };
+            from = from.min(self.window_start(next, WINDOW)?);
         }
         let mut found = TableBuilder::with_stored(checkpoint.batches);
-        self.scan(from, end.min(next), &mut found, damage, skips_unreadable)
-            .await?;
+        self.scan(from, end.min(next), &mut found, damage).await?;
         Ok(found.finish()?)
     }
 
-    /// Notes the records from `at` on, until it has passed `end`. Skips damaged records.
+    /// Notes the records from `at` on, until it has passed `end`. Skips damaged records, but fails at unreadable ones.
     /// Fails with `if_gap`, if given, at the first gap.
     async fn scan(
         &self,
@@ -63,10 +54,7 @@ impl<B: Backend> Producers<B> {
         end: Offset,
         found: &mut TableBuilder,
         mut if_gap: Option<BoxedError>,
-        skips_unreadable: bool,
     ) -> Result<(), BoxedError> {
-        let may_skip = |e: &BoxedError| skips_unreadable && self.note_failure(e);
-        let next_segment = |at| (self.segments.list().entry_after(at)).map_or(end, |it| it.base);
         let mut read_bytes = READ_BYTES;
         while at < end {
             pause().await;
@@ -93,7 +81,7 @@ impl<B: Backend> Producers<B> {
                         at = at.next();
                     }
                 }
-                Err(e) if e.is_unreadable() && !may_skip(&e) => return Err(e),
+                Err(e) if let Some(e) = e.as_failed_read() => return Err(e),
                 Err(e) if e.is_missing() => {
                     let after = self.segments.after_damage(&e).unwrap_or(end);
                     at = after.max(at.next());
@@ -101,10 +89,7 @@ impl<B: Backend> Producers<B> {
                 Err(e) if let Error::Corrupt { position, .. } = *e => {
                     // Many records in a row may be damaged, so read one at a time until a sound one is found.
                     read_bytes = 0;
-                    at = match self.after_bad_bytes(at, position) {
-                        Err(e) if may_skip(&e) => next_segment(at),
-                        after => after?,
-                    };
+                    at = self.after_bad_bytes(at, position)?;
                 }
                 Err(e) if let Error::Gap { next, .. } = *e => {
                     if_gap.take().map_or(Ok(()), Err)?;
@@ -119,7 +104,6 @@ impl<B: Backend> Producers<B> {
                     at = lowest
                 }
                 Err(e) if e.is_out_of_range() => break,
-                Err(e) if may_skip(&e) => at = next_segment(at),
                 Err(e) => return Err(e),
             }
         }
@@ -236,7 +220,7 @@ impl<B: Backend> Producers<B> {
             return Ok(());
         }
         let mut found = TableBuilder::with_stored(Vec::new());
-        finish(self.scan(offsets.start, offsets.end, &mut found, None, false))?;
+        finish(self.scan(offsets.start, offsets.end, &mut found, None))?;
         if found.finish()?.end() > Offset(0) {
             self.note_seen();
         }

@@ -113,6 +113,9 @@ impl<B: Backend> Retainer<B> {
             count += 1;
         }
         let from = list.bases()[count];
+        if count > 0 {
+            self.truncator.producers().allow_unread_removal(from)?;
+        }
         (self.remove_before(&removing, list, from)).map(|()| removable)
     }
 
