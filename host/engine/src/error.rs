@@ -152,13 +152,22 @@ impl Error {
         }
     }
 
-    /// Returns whether the record of this [`ErrorKind::Corrupt`] may be intact, and the disk has only failed to deliver it.
+    /// Turns the error of a record that the disk has failed to deliver, and that may be intact, into an
+    /// [`ErrorKind::Io`], which no caller skips as damage. Its result stays such an error.
     #[doc(hidden)]
-    pub fn is_unreadable(&self) -> bool {
-        matches!(
-            self.details.fields.0.as_deref(),
-            Some(ErrorFields::Corrupt { reason, .. }) if *reason == proglog::Damaged::Unreadable
-        )
+    pub fn as_failed_read(&self) -> Option<Self> {
+        let fields @ &ErrorFields::Corrupt {
+            offset,
+            reason: proglog::Damaged::Unreadable,
+            ..
+        } = self.details.fields.0.as_deref()?
+        else {
+            return None;
+        };
+        let message = format!(
+            "the disk does not deliver the record at offset {offset}; try again, or repair the log to give it up"
+        );
+        Some(Self::new(ErrorKind::Io, message).with_fields(Some(fields.clone())))
     }
 
     /// Sets the flag that [`Error::is_refusal`] returns.

@@ -255,6 +255,33 @@ fn a_size_limit_that_passes_unreadable_records_refuses_producers_until_a_repair(
 }
 
 #[test]
+fn a_kill_before_the_removal_of_unreadable_records_does_not_stop_it() -> Result<()> {
+    let disk = FaultBackend::new();
+    write_as_0_8_0(disk.clone())?;
+    disk.open(FILE, Access::Create).unwrap();
+    disk.fail_reads("20.store", 0..1);
+    let log = Log::open_on(disk, limited())?;
+    log.truncate_before(Offset(60))?;
+    log.append(record("a", 1)).unwrap_err();
+    Ok(())
+}
+
+#[test]
+fn a_size_limit_waits_for_a_log_of_0_8_0_that_shows_a_producer() -> Result<()> {
+    let disk = FaultBackend::new();
+    let log = Log::open_on(disk.clone(), segments_of(20))?;
+    log.append(record("a", 1))?;
+    (0..100).try_for_each(|_| log.append(&[7; 1000]).map(drop))?;
+    log.close()?;
+    disk.remove(FILE).unwrap();
+    disk.fail_reads("0.store", 10_000..10_001);
+    let log = Log::open_on(disk.clone(), limited())?;
+    (0..1000).for_each(|_| drop(log.append(&[7; 100])));
+    assert_eq!((log.lowest_offset(), disk.get(FILE)), (Offset(0), None));
+    Ok(())
+}
+
+#[test]
 fn a_size_limit_waits_for_unreadable_records_of_a_log_with_producers() -> Result<()> {
     let disk = FaultBackend::new();
     let log = Log::open_on(disk.clone(), segments_of(20).segment_bytes_max(20_000))?;

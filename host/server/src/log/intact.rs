@@ -29,20 +29,24 @@ pub fn sound_records(
 ) -> Result<Option<Error>> {
     let offsets =
         offsets.start.max(engine.lowest_offset()?)..offsets.end.min(engine.next_offset()?);
-    let (mut damage, unreadable) = (None, OnceCell::new());
-    let visit = |offset, record: Result<&Record>| match record {
+    let (mut damage, failed) = (None, OnceCell::new());
+    let visit = |_, record: Result<&Record>| match record {
         Ok(record) => visit(record),
-        Err(error) if error.is_unreadable() => _ = unreadable.set(offset),
+        Err(error) if let Some(error) = error.as_failed_read() => drop(failed.set(error)),
         Err(error) => drop(damage.get_or_insert(error)),
     };
-    let is_wanted = || unreadable.get().is_none();
+    let is_wanted = || failed.get().is_none();
     walk(engine, offsets, BATCH_BYTES, is_wanted, visit)?;
-    unreadable.get().map_or(Ok(damage), |offset| {
-        let message = format!(
-            "the disk does not deliver the record at offset {offset}; try again, or repair the log to give it up"
-        );
-        Err(Error::new(ErrorKind::Io, message))
-    })
+    failed.into_inner().map_or(Ok(damage), Err)
+}
+
+/// Returns `None` for a damaged record. Fails for one that the disk does not deliver, like [`sound_records`].
+pub(crate) fn unless_damaged<T>(read: Result<T>) -> Result<Option<T>> {
+    match read {
+        Err(error) if let Some(error) = error.as_failed_read() => Err(error),
+        Err(error) if error.kind() == ErrorKind::Corrupt => Ok(None),
+        read => read.map(Some),
+    }
 }
 
 /// Calls `visit` for each record in `offsets`, with its offset and either the record or a corruption error. If the
@@ -110,10 +114,7 @@ pub(crate) fn is_damaged(engine: &dyn Engine, offset: Offset) -> Result<bool> {
 
 /// Reads a record. Returns `None` if it is missing, removed or damaged.
 pub(crate) fn read_sound(engine: &dyn Engine, offset: Offset) -> Result<Option<Record>> {
-    match read_if_present(engine, offset) {
-        Err(error) if error.kind() == ErrorKind::Corrupt => Ok(None),
-        read => read,
-    }
+    Ok(unless_damaged(read_if_present(engine, offset))?.flatten())
 }
 
 /// Returns the hash of a sound record.

@@ -14,8 +14,8 @@ use proglog_engine::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Engine, ErrorKind, Result,
-    log::{Bounds, OffsetRange},
+    Engine, Result,
+    log::{Bounds, OffsetRange, intact::unless_damaged},
 };
 
 pub(crate) const FILE: &str = "gaps.json";
@@ -131,11 +131,4 @@ fn find(engine: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Gap>> {
         next = after;
     }
     Ok(gaps)
-}
-
-fn unless_damaged<T>(read: Result<T>) -> Result<Option<T>> {
-    match read {
-        Err(error) if error.kind() == ErrorKind::Corrupt => Ok(None),
-        read => read.map(Some),
-    }
 }

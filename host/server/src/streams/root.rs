@@ -149,11 +149,14 @@ impl Policy for RootPolicy {
             self.age_clock = Some(age_clock_of(engine, clock.uptime())?);
         }
         (self.checkpoint, self.appended) = (None, None);
-        // Keep an existing file current, so that later loads replay little. Skip an unreadable file: appends without a
+        // Keep an existing file current, so that later loads replay little. Skip an unreadable file or record: appends without a
         // producer do not need it, and other appends report the error.
         let has_file = matches!(home.backend.read_start(checkpoint::FILE, 0), Ok(Some(_)));
         if self.is_needed || has_file || edition_of(engine).cut != Cut(0) {
-            let checkpoint = Checkpoint::load(engine, home, NO_HEADERS, &[])?;
+            let checkpoint = match Checkpoint::load(engine, home, NO_HEADERS, &[]) {
+                Err(error) if error.as_failed_read().is_some() => return Ok(()),
+                loaded => loaded?,
+            };
             (self.settings.state_bytes_max).fetch_max(checkpoint.state_bytes(), Relaxed);
             self.seen = seen_at(engine, checkpoint.next)?;
             self.checkpoint = Some(checkpoint);

@@ -47,7 +47,7 @@ impl<B: Backend> Producers<B> {
     }
 
     /// Notes the records from `at` on, until it has passed `end`. Skips damaged records, but fails at unreadable ones.
-    /// Fails with `if_gap`, if given, at the first gap.
+    /// Fails with `if_gap`, if given, at the first gap or unreadable record.
     async fn scan(
         &self,
         mut at: Offset,
@@ -81,7 +81,7 @@ impl<B: Backend> Producers<B> {
                         at = at.next();
                     }
                 }
-                Err(e) if let Some(e) = e.as_failed_read() => return Err(e),
+                Err(e) if let Some(e) = e.as_failed_read() => return Err(if_gap.unwrap_or(e)),
                 Err(e) if e.is_missing() => {
                     let after = self.segments.after_damage(&e).unwrap_or(end);
                     at = after.max(at.next());
@@ -159,7 +159,7 @@ impl<B: Backend> Producers<B> {
             Err(e) if e.is_corrupt() && !e.is_unreadable() => Ok(true),
             // Another thread has removed the segment meanwhile.
             Err(_) if end <= self.segments.list().lowest() => Ok(true),
-            Err(e) => Err(e),
+            Err(e) => Err(e.as_failed_read().unwrap_or(e)),
         }
     }
 
@@ -220,11 +220,11 @@ impl<B: Backend> Producers<B> {
             return Ok(());
         }
         let mut found = TableBuilder::with_stored(Vec::new());
-        finish(self.scan(offsets.start, offsets.end, &mut found, None))?;
+        let scanned = finish(self.scan(offsets.start, offsets.end, &mut found, None));
         if found.finish()?.end() > Offset(0) {
             self.note_seen();
         }
-        Ok(())
+        scanned
     }
 
     /// Returns the first offset after `damaged` that lies outside the damaged region at `bad_position`.

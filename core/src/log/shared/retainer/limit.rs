@@ -1,6 +1,8 @@
 //! Applies a size limit: compresses before it removes, and holds appends back that would outrun both.
 
-use super::{REMOVED_BY_APPEND_MAX, Retainer};
+use std::sync::Arc;
+
+use super::{REMOVED_BY_APPEND_MAX, RemovalGuard, Retainer};
 use crate::{
     Offset, Result, Retention, error::BoxedError, log::shared::segments::SegmentList,
     options::size_limit::SizeLimit, storage::Backend, sync::atomic::Ordering::SeqCst,
@@ -113,10 +115,20 @@ impl<B: Backend> Retainer<B> {
             count += 1;
         }
         let from = list.bases()[count];
-        if count > 0 {
+        (self.remove_for_room(&removing, list, from)).map(|()| removable)
+    }
+
+    /// Like [`Retainer::remove_before`], for a log that has no room left.
+    fn remove_for_room(
+        &self,
+        removing: &RemovalGuard<'_>,
+        list: Arc<SegmentList<B>>,
+        from: Offset,
+    ) -> Result<(), BoxedError> {
+        if from > list.lowest() {
             self.truncator.producers().allow_unread_removal(from)?;
         }
-        (self.remove_before(&removing, list, from)).map(|()| removable)
+        self.remove_before(removing, list, from)
     }
 
     /// Returns whether an append has added to the log since it was opened, or is about to.
@@ -206,7 +218,7 @@ impl<B: Backend> Retainer<B> {
                 let from =
                     list.bases()[self.count_removed(limit, oldest, &list, incoming_bytes)?];
                 let lowest = list.lowest();
-                self.remove_before(&removing, list, from)?;
+                self.remove_for_room(&removing, list, from)?;
                 // An empty segment at the start of a gap stays, and frees nothing.
                 must_retry = self.segments.list().lowest() > lowest;
             } else if !self.end_if_oversized(limit, &list, newest)? {

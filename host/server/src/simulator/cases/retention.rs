@@ -9,7 +9,11 @@ use crate::{
     EngineKind, Mode, StreamLimits, Streams,
     log::JournalLimits,
     simulator::{
-        client::Call, damage::directory, plan::Plan, request::Change, simulation::Simulation,
+        client::Call,
+        damage::directory,
+        plan::Plan,
+        request::{Change, ROOT},
+        simulation::Simulation,
         warnings::warnings,
     },
     storage::home::disk::Disk,
@@ -52,14 +56,42 @@ fn failed_reads_after_a_kill_hide_no_producer_of_a_stream() {
         assert_eq!(simulation.call("POST", "-").0, 204);
     }
     simulation.end_process();
+    let store = directory(A).join("1.store");
     let files = simulation.disk.volume().files(&directory(A)).unwrap();
-    files.fail_burst(0, u64::MAX, "1.store", false);
+    let content = simulation.disk.read(&store).unwrap();
+    files.fail_reads("1.store", 0..1);
     simulation.start().unwrap();
     let refused = pay(&simulation);
-    assert_eq!(refused.status, 500, "{refused}");
-    files.heal();
+    assert!(refused.body.contains("repair the log"), "{refused}");
+    simulation.end_process();
+    // The disk delivers the file again.
+    simulation.disk.remove_file(&store).unwrap();
+    simulation.disk.write(&store, &content).unwrap();
+    simulation.start().unwrap();
     assert_eq!(pay(&simulation).status, 204);
     assert_eq!(simulation.call("GET", ""), (200, "onepay---".to_owned()));
+}
+
+#[test]
+fn an_unreadable_record_stops_only_the_producers_of_the_root_log() {
+    let mut simulation = Simulation::scripted(Plan::use_tiny_segments);
+    let append = |simulation: &Simulation, producer: &str| {
+        let body = format!(r#"{{"record":{{"value":"eA=="{producer}}}}}"#);
+        let call = Call::new("POST", "/".to_owned()).body(body);
+        simulation.ask(&call.header("content-type", Some("application/json")))
+    };
+    let sent = |sequence| format!(r#","producer":{{"id":"YQ==","sequence":{sequence}}}"#);
+    for sequence in 0..6 {
+        let answer = append(&simulation, &sent(sequence));
+        assert!(answer.is_success(), "{answer}");
+    }
+    simulation.end_process();
+    let files = simulation.disk.volume().files(&directory(ROOT)).unwrap();
+    files.fail_reads("2.store", 0..1);
+    simulation.start().unwrap();
+    let (plain, retry) = (append(&simulation, ""), append(&simulation, &sent(2)));
+    assert!(plain.is_success(), "{plain}");
+    assert!(retry.body.contains("repair the log"), "{retry}");
 }
 
 #[test]

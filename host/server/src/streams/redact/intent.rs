@@ -56,10 +56,7 @@ impl Family<'_> {
                 }
                 Ok(())
             });
-            if redacted
-                .as_ref()
-                .is_err_and(|it| it.log_kind() == Some(ErrorKind::Corrupt))
-            {
+            if redacted.as_ref().is_err_and(needs_repair) {
                 damaged.insert(member.config.id);
             }
             unless_unreadable(redacted, &member.config.name, offset)?;
@@ -117,7 +114,11 @@ pub(super) fn warn_of_copy(name: &str, offset: Offset) {
 
 /// Returns whether `error` means that a related stream is damaged or was erased meanwhile.
 pub(super) fn is_unreadable(error: &ServerError) -> bool {
-    error.log_kind() == Some(ErrorKind::Corrupt) || is_erased(error)
+    needs_repair(error) || is_erased(error)
+}
+
+fn needs_repair(error: &ServerError) -> bool {
+    matches!(error, ServerError::Log(it) if it.kind() == ErrorKind::Corrupt || it.as_failed_read().is_some())
 }
 
 pub(in crate::streams) fn unless_unreadable(
