@@ -12,7 +12,7 @@ use std::{
 
 use proglog::{Log, NewRecord, Options, format::FORMAT_FILE, storage::Limitation};
 use proglog_engine::{ErrorKind, Mode};
-use proglog_harness::{Running, eventually};
+use proglog_harness::{Running, Server, eventually};
 use proglog_server::{EngineKind, Home, Mirror, metadata};
 use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 use serde_json::json;
@@ -927,20 +927,39 @@ fn files_that_vanish_below_a_tail_stay_a_loss_until_a_repair() {
 }
 
 #[test]
-fn a_start_warns_once_of_a_journal_that_has_vanished() {
-    for is_lost in [false, true] {
-        let mut site = Frozen::killed("native").site;
-        match is_lost {
-            true => fs::remove_dir_all(site.file(".journal", "")).unwrap(),
-            false => assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0),
+fn a_server_does_not_start_without_its_journal_until_a_repair_or_a_restore() {
+    for remedy in ["copy", "repair", "restore"] {
+        let Frozen { mut site, old, .. } = Frozen::killed("native");
+        let (journal, hidden) = (site.file(".journal", ""), site.beside("hidden"));
+        fs::rename(&journal, &hidden).unwrap();
+        for _ in 0..2 {
+            let serve = proglog("native", "serve", &[&"--dir", &site.dir]);
+            let said = Server::try_start(serve).err().expect("the start fails");
+            assert!(said.contains(".journal is missing"), "{said}");
         }
-        for expected in [is_lost, false] {
-            site.start();
-            assert_eq!(
-                site.end(Signal::TERM).contains(".journal is gone"),
-                expected
-            );
+        assert_eq!(site.run("verify", &[&site.dir]).0, 1);
+        match remedy {
+            "copy" => fs::rename(&hidden, &journal).unwrap(),
+            "repair" => {
+                let (code, said) = site.run("repair", &[&site.dir]);
+                assert!(code == 1 && said.contains(".journal"), "{said}");
+            }
+            _ => {
+                let (mut other, backup) = (Site::new("native", &[]), site.beside("backup"));
+                other.create(&old, &[], "\"restored\"");
+                other.stop();
+                assert_eq!(other.run("snapshot", &[&other.dir, &backup]).0, 0);
+                let (code, said) = site.run("restore", &[&backup, &"--dir", &site.dir]);
+                assert_eq!(code, 0, "{said}");
+            }
         }
+        site.start();
+        let expected = match remedy {
+            "copy" => json!(ALL),
+            "repair" => json!(["first"]),
+            _ => json!(["restored"]),
+        };
+        assert_eq!(site.read(&old), expected.to_string());
     }
 }
 

@@ -344,9 +344,9 @@ impl Journal {
         Ok(())
     }
 
-    fn remove_sign(&self) {
-        // Ignore errors: the next start then warns needlessly.
-        let _ = self.server.backend.remove(SIGN_FILE);
+    /// Call this before the journal is removed, or the next start takes it for lost.
+    fn remove_sign(&self) -> Result<()> {
+        self.server.backend.remove(SIGN_FILE)
     }
 
     /// Creates a directory below the server's, durably, unless it exists.
@@ -516,7 +516,7 @@ impl Journal {
         self.opening.store(0, SeqCst);
         // Windows cannot remove a directory that is locked.
         *held = None;
-        self.remove_sign();
+        self.remove_sign()?;
         if self.disk.identity(&self.path).is_some() {
             let removed = self.disk.remove_directory(&self.path);
             removed.map_err(|error| failed("remove", &self.path, &error))?;

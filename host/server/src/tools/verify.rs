@@ -162,7 +162,7 @@ pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
     FsBackend::check_format(directory)?;
     wait_for_files(directory)?;
     let journal = Observer::new(&directory.join(STREAMS));
-    let loses = "the appends in the bytes that the disk cannot read";
+    let loses = "the appends that only its missing or unreadable bytes had";
     let mut damaged = Vec::from_iter(
         journal
             .unreadable(directory)

@@ -12,10 +12,10 @@ use proglog::{
 };
 
 use super::{
-    CARRIED_FILE, WANTED_FILE,
+    CARRIED_FILE, SIGN_FILE, WANTED_FILE,
     entry::Entry,
     part::Findings,
-    replay::{list_parts, read_parts, unreadable_error},
+    replay::{list_parts, missing_error, read_parts, unreadable_error},
 };
 use crate::{
     EngineKind, Error, Result,
@@ -76,6 +76,11 @@ impl Observer {
 
     /// Returns the error with which a replay of a stopped server's journal would fail.
     pub(crate) fn unreadable(&self, server: &Path) -> Option<Error> {
+        // Look twice, because a running server creates the journal before its sign, and removes it after.
+        let is_lost = || !self.exists() && server.join(SIGN_FILE).exists();
+        if is_lost() && is_lost() {
+            return Some(missing_error(&self.0, &server.display().to_string()));
+        }
         let all = (self.exists() && !self.is_in_use()).then(|| self.read(&mut |_| ()))??;
         let error = all.into_iter().find_map(|it| it.unreadable)?;
         Some(unreadable_error(&error, &server.display().to_string()))

@@ -24,7 +24,7 @@ use crate::{
     storage::home::disk::{Disk, failed},
 };
 
-/// How a replay handles unreadable bytes.
+/// How a replay handles unreadable bytes, and a journal that has vanished.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unreadable {
     /// Fails the replay, because the read error may be temporary.
@@ -61,17 +61,14 @@ impl Journal {
     pub(crate) fn replay(&self, unreadable: Unreadable) -> Result<ReplayedJournal> {
         let mut replay = ReplayedJournal::default();
         let Some(listed) = list_parts(&*self.disk, &self.path)? else {
-            if self
-                .disk
-                .identity(&self.streams.with_file_name(SIGN_FILE))
-                .is_some()
-            {
-                tracing::warn!(
-                    "{} is gone; unless an earlier version has emptied it, streams lack their newest records; if this \
-                     directory is a copy, copy it again with its hidden files",
-                    self.path.display()
-                );
-                self.remove_sign();
+            let sign = self.streams.with_file_name(SIGN_FILE);
+            if self.disk.identity(&sign).is_some() {
+                match unreadable {
+                    Unreadable::Refuse => {
+                        return Err(missing_error(&self.path, &self.server.to_string()));
+                    }
+                    Unreadable::GiveUp => self.remove_sign()?,
+                }
             }
             return Ok(replay);
         };
@@ -116,6 +113,15 @@ impl Journal {
         METRICS.journal_bytes.set(parts.bytes());
         Ok(replay)
     }
+}
+
+pub(super) fn missing_error(journal: &Path, server: &str) -> Error {
+    let message = format!(
+        "{} is missing, and may have had acknowledged appends; if this directory is a copy, copy it again with its \
+         hidden files, or else give up those appends with `proglog repair {server}`",
+        journal.display()
+    );
+    Error::new(ErrorKind::Io, message)
 }
 
 pub(super) fn unreadable_error(error: &Error, server: &str) -> Error {
