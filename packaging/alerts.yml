@@ -36,12 +36,6 @@ groups:
         annotations:
           summary: "The directory of {{ $labels.instance }} was moved or replaced: restart the server"
 
-      - alert: ProglogDatabaseUnused
-        expr: proglog_condition{name="database_unused"} == 1
-        labels: { severity: critical }
-        annotations:
-          summary: "{{ $labels.instance }} has the URL of a database, but keeps its records in a directory: see the server's log"
-
       - alert: ProglogStorageFailing
         expr: proglog_condition{name="storage_failing"} == 1
         for: 1m

@@ -21,8 +21,6 @@ const UPDATED_MS = 2000;
 const SHOWN_SECONDS = [10, 30, 60, 120, 300];
 const [WIDTH, HEIGHT] = [300, 100];
 
-const DATABASE_UNUSED = "The server has the URL of a database, but keeps all records in a directory, which a container may lose. ";
-
 /** @type {Plot[]} */
 const PLOTS = [
   {
@@ -63,8 +61,7 @@ export async function showMetrics(root, signal) {
         ["damage found", count(metrics.damage_found_total)],
       ]);
       const conditions = [...text.matchAll(/^proglog_condition\{name="(\w+)"\} 1$/gm)].map(([, name]) => name).sort().join(", ");
-      const warning = conditions.includes("database_unused") ? DATABASE_UNUSED : "";
-      setText(find(root, ".conditions"), conditions && `${warning}See the server’s log for ${conditions}.`);
+      setText(find(root, ".conditions"), conditions && `See the server’s log for ${conditions}.`);
       setText(find(root, ".facts + .problem"), "");
     } catch (error) {
       setText(find(root, ".facts + .problem"), reason(error));

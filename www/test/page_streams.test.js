@@ -74,11 +74,10 @@ test("a stream is created, appended to, followed, redacted, forked, closed and d
   assert.deepEqual(complaintsBut(...DELETED), []);
 });
 
-test("the console warns of a database that the server does not use", async () => {
-  process.env["PROGLOG_POSTGRES_URL"] = "postgres://127.0.0.1:1/unused";
-  await startServer(NATIVE).finally(() => delete process.env["PROGLOG_POSTGRES_URL"]);
+test("the console names the server's conditions", async () => {
+  await startServer([...NATIVE, "--disk-reserve", "1000000G"]);
   await newTab("#/streams");
-  await region("The server").getByText(/keeps all records in a directory.* database_unused/).waitFor();
+  await region("The server").getByText(/See the server’s log for disk_full/).waitFor();
 });
 
 test("a record's author is shown as text", async () => {

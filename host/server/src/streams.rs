@@ -79,8 +79,6 @@ pub struct Streams {
     pub(crate) write_rules: WriteRules,
     /// The conditions that were last logged as active.
     logged_conditions: Mutex<Vec<&'static str>>,
-    /// The cause of the condition `database_unused`.
-    database_unused: Option<String>,
     /// The log at `/`, while it is served.
     root: Mutex<Weak<ServedLog>>,
     root_retention: Retention,
@@ -167,7 +165,6 @@ impl Streams {
             ownership,
             write_rules: WriteRules::default(),
             logged_conditions: Mutex::default(),
-            database_unused: None,
             root: Mutex::default(),
             root_retention: Retention::new(),
             root_retained: Mutex::new(Instant::now()),

@@ -90,23 +90,18 @@ fn the_reserve_the_journal_and_prepared_space_follow_the_size_of_the_disk() {
 }
 
 #[test]
-fn an_unused_database_is_logged_and_is_a_condition() {
+fn an_unused_database_or_secret_stops_the_start() {
     let root = tempdir().unwrap();
-    for name in ["POSTGRES_URL", "NATS_URL"] {
-        let server = Server::start(serve(
-            root.path(),
-            &[(name, SECRET), ("LOG_LEVEL", "error")],
-        ));
-        assert_eq!(
-            server.json("GET /healthz", "")["conditions"],
-            json!(["database_unused"])
-        );
-        server.ok("PUT /v1/stream/a", "");
-        let logged = server.stop();
+    let directory = root.path().join("data");
+    for name in
+        "POSTGRES_URL NATS_URL JWT_SECRET CHECK_SECRET POSTGRES_PASSWORD TOKENS_FILE".split(' ')
+    {
+        let said = refusal(serve(&directory, &[(name, SECRET)]));
         assert!(
-            logged.lines().count() == 1 && logged.contains(name) && !logged.contains(SECRET),
-            "{logged}"
+            said.contains(name) && said.contains("or remove") && !said.contains(SECRET),
+            "{said}"
         );
+        assert!(!directory.exists(), "{name}");
     }
 }
 
@@ -118,9 +113,6 @@ fn each_setting_without_effect_is_named() {
         ("TOKEN_RATE_MAX", "1"),
         ("USER_SHARE", "1"),
         ("USER_BYTES_MAX", "1"),
-        ("JWT_SECRET", SECRET),
-        ("CHECK_SECRET", SECRET),
-        ("POSTGRES_PASSWORD", SECRET),
         ("TOKEN", SECRET),
         ("PORT", "3000"),
         ("COLOUR", "red"),

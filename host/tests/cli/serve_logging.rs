@@ -149,7 +149,7 @@ fn an_error_at_the_start_names_its_variable_in_the_format_of_the_log() {
 }
 
 #[test]
-fn a_variable_that_resembles_one_of_the_server_gets_a_warning() {
+fn a_variable_that_resembles_one_of_the_server_stops_the_start() {
     let root = tempdir().unwrap();
     let mut serve = proglog(
         "native",
@@ -160,9 +160,12 @@ fn a_variable_that_resembles_one_of_the_server_gets_a_warning() {
         ("PROGLOG_TOKENS_FILE", "tokens"),
         ("PROGLOG_SERVICE_HOST", "10.0.0.1"),
     ]);
-    let served = Server::start(serve);
+    let said = Server::try_start(serve).err().expect("the start fails");
     let warning = "proglog: PROGLOG_TOKENS_FILE is not a variable of the server, and has no effect; did you mean PROGLOG_TOKENS?\n";
-    assert_eq!(served.stop(), warning);
+    assert!(
+        said.contains(warning) && !said.contains("SERVICE"),
+        "{said}"
+    );
 }
 
 #[test]

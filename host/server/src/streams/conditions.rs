@@ -25,16 +25,6 @@ impl Streams {
         METRICS.sample();
     }
 
-    /// Sets and logs the cause of `database_unused`: the server was given a cluster's URL, but uses a directory.
-    #[must_use]
-    pub fn with_database_unused(mut self, cause: Option<String>) -> Self {
-        self.database_unused = cause;
-        if self.database_unused.is_some() {
-            self.conditions();
-        }
-        self
-    }
-
     /// Logs the conditions that have begun or ended, and returns the active ones. Does disk I/O.
     pub(crate) fn conditions(&self) -> Vec<&'static str> {
         let logged = &mut *lock(&self.logged_conditions);
@@ -53,7 +43,6 @@ impl Streams {
             (DISK_FULL, disk_full(&self.settings)),
             (INODES_FULL, inodes_full(&self.settings)),
             (DIRECTORY_REPLACED, replaced),
-            ("database_unused", self.database_unused.clone()),
             ("journal_failing", journal_failing),
             ("streams_lost", lost),
             ("storage_failing", storage_failing(&self.registry)),

@@ -251,6 +251,9 @@ impl Serve {
         let rules = rules.and_then(|it| self.retention.add_defaults(it));
         let rules = rules.map_err(|error| Failure::new("invalid_argument", error))?;
         let tls = self.tls()?;
+        let command = command();
+        let verb = command.find_subcommand("serve");
+        verb.map_or(Ok(()), |it| self.refuse_unused(it))?;
         // Another site's page has no token, and its name is not in the certificate.
         let is_open = tokens.is_none() && tls.is_none();
         let address = (listener.local_addr().ok())
@@ -280,7 +283,6 @@ impl Serve {
         let streams = Streams::open_in(home, self.storage.options(), limits)?;
         streams.unreadable().iter().for_each(|error| note(error));
         let streams = streams.with_removed_kept(self.keep_removed);
-        let streams = streams.with_database_unused(self.database_unused());
         let streams = streams.with_write_rules(rules);
         let streams = streams.with_root_retention(self.retention.retention());
         let streams = Arc::new(streams.with_quotas(self.quotas.quotas()));
@@ -297,9 +299,7 @@ impl Serve {
             std::process::exit(signals.next().await.into());
         });
 
-        if let Some(verb) = command().find_subcommand("serve") {
-            self.warn_of_unused(verb, listener.local_addr().ok());
-        }
+        verb.inspect(|it| self.warn_of_unused(it, listener.local_addr().ok()));
         tokio::spawn(unused::warn_of_root_options(Arc::clone(&streams)));
         let scheme = if tls.is_some() { "https" } else { "http" };
         self.print_address(&listener, scheme).await;

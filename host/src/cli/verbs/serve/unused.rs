@@ -1,4 +1,4 @@
-//! Warns of the settings that have no effect, or none on streams. The server starts anyway.
+//! Finds the settings that have no effect, or none on streams.
 
 use std::{env, net::SocketAddr, sync::Arc};
 
@@ -9,9 +9,10 @@ use tokio::{task::spawn_blocking, time::sleep};
 use super::{SWEEP_EVERY, Serve};
 use crate::cli::{
     cluster::Cluster,
+    failure::Failure,
     output::note,
     secrets,
-    variables::{self, given, variable_of},
+    variables::{self, given},
 };
 
 /// Each option that covers only the log at `/`, and what streams have instead.
@@ -32,8 +33,20 @@ const OF_ROOT: [(&str, &str); 4] = [
 ];
 
 impl Serve {
-    /// Returns the cause of the condition `database_unused`.
-    pub(super) fn database_unused(&self) -> Option<String> {
+    /// Fails if ignoring a setting could let strangers in, or put the records in another place. `verb` is the definition
+    /// of `serve`.
+    pub(super) fn refuse_unused(&self, verb: &Command) -> Result<(), Failure> {
+        // The name was explained before the arguments were parsed.
+        let misspelled = variables::unknown(verb).into_iter();
+        let mut misspelled = misspelled
+            .filter_map(|(name, meant)| Some(format!("rename {name} to {}, or remove it", meant?)));
+        let unused = (misspelled.next())
+            .or_else(|| self.unused_database())
+            .or_else(unused_secret);
+        unused.map_or(Ok(()), |it| Err(Failure::new("invalid_argument", it)))
+    }
+
+    fn unused_database(&self) -> Option<String> {
         let mut names = Cluster::ALL
             .into_iter()
             .filter(|_| self.engine.cluster(&self.dir).is_none())
@@ -41,8 +54,8 @@ impl Serve {
             .filter(|it| !variables::is_empty(&format!("{it}-url")));
         let (setting, name) = names.find_map(|it| Some((given(&format!("{it}-url"))?, it)))?;
         Some(format!(
-            "{setting} has no effect: all records go to the directory {}, which a container loses unless it is a volume; \
-             copy them with `proglog mirror` and set PROGLOG_ENGINE={name}, or remove {setting}",
+            "{setting} has no effect without PROGLOG_ENGINE={name}; set that, after `proglog mirror` has copied any \
+             records from the directory {}, or remove {setting}",
             self.dir.display()
         ))
     }
@@ -54,20 +67,6 @@ impl Serve {
                 given(option).and_then(|it| Some((it, self.why_unused(option)?)))
             {
                 note(&format!("{setting} has no effect {why}"));
-            }
-        }
-        for (option, needed) in [
-            ("jwt-secret", "--jwt-issuer, and not beside --jwks or"),
-            ("check-secret", "--check, and not beside"),
-        ] {
-            let file = format!("{option}-file");
-            if given(option).is_some()
-                && (given(&file).is_some() || secrets::path_of(&file).is_none())
-            {
-                note(&format!(
-                    "{} has no effect: it works only with {needed} --{file}",
-                    variable_of(option)
-                ));
             }
         }
         if given("token").is_some() && !self.is_guarded() {
@@ -91,8 +90,6 @@ impl Serve {
         let (used, meant) = (self.engine.cluster(&self.dir), Cluster::of_option(option));
         let is_url = meant.is_some() && option.ends_with("-url");
         let why = match option {
-            // This is the condition `database_unused`.
-            _ if is_url && used.is_none() && !variables::is_empty(option) => return None,
             _ if meant.is_some() && meant != used => &format!("without --engine {}", meant?.name()),
             _ if is_url && self.dir.to_str().and_then(Cluster::of_url).is_some() => {
                 "because --dir is a URL"
@@ -114,6 +111,20 @@ impl Serve {
         };
         Some(why.to_owned())
     }
+}
+
+fn unused_secret() -> Option<String> {
+    let secrets = [
+        ("jwt-secret", "--jwt-issuer, and not beside --jwks or"),
+        ("check-secret", "--check, and not beside"),
+    ];
+    secrets.into_iter().find_map(|(option, needed)| {
+        let (variable, file) = (given(option)?, format!("{option}-file"));
+        let is_unused = given(&file).is_some() || secrets::path_of(&file).is_none();
+        is_unused.then(|| {
+            format!("{variable} works only with {needed} --{file}; correct the options, or remove the variable")
+        })
+    })
 }
 
 /// Names the given options that leave streams out, as soon as the server has a stream.
