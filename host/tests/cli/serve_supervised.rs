@@ -37,7 +37,10 @@ fn health_routes_answer_any_host(engine: &str) {
     let site = Site::new(engine, &["--allow-host", "log.example"]);
     let routes = ["/healthz", "/readyz", "/metrics", "/healthz/../v1/streams"];
     assert_eq!(
-        routes.map(|it| site.served().status(&format!("GET {it}"))),
+        routes.map(|it| site
+            .served()
+            .ask(&format!("GET {it}"), &[("host", "other.example")], "")
+            .0),
         [200, 200, 421, 421]
     );
 }
@@ -82,7 +85,19 @@ fn an_open_server_on_loopback_refuses_the_names_of_other_sites() {
         assert_eq!(status(&site, "GET /v1/stream/a", host), 200, "{host}");
     }
     let listed = Site::new("native", &["--allow-host", "log.example"]);
-    assert_eq!(status(&listed, "GET /v1/streams", "log.example:PORT"), 200);
+    for host in own.into_iter().chain(["log.example:PORT", "LOG.example"]) {
+        assert_eq!(status(&listed, "GET /v1/streams", host), 200, "{host}");
+    }
+    assert_eq!(status(&listed, "GET /v1/streams", "proxy.example"), 421);
+    // The manual's nginx sends the server's address as `Host`.
+    for (forwarded, expected) in [
+        ("log.example", 200),
+        ("other.example", 421),
+        ("log.example, other.example", 421),
+    ] {
+        let answer = listed.send("GET /v1/streams", &[("x-forwarded-host", forwarded)], "");
+        assert_eq!(answer.status(), expected, "{forwarded}");
+    }
 }
 
 fn metrics_show_the_start_the_version_and_the_answers(engine: &str) {

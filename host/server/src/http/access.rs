@@ -9,7 +9,7 @@ use super::{
     Server,
     call::Call,
     forwarded,
-    headers::{ascii, rare},
+    headers::{ascii, elements, rare},
 };
 use crate::{
     Outcome, ServerError,
@@ -17,6 +17,7 @@ use crate::{
     hash, lock,
 };
 
+static FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 static FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// The query parameter for clients that cannot set headers, such as `EventSource`. RFC 6750 gives it this name.
 const URL_TOKEN: &str = "access_token=";
@@ -166,8 +167,15 @@ pub(super) fn check_host(server: &Server, headers: &HeaderMap) -> Outcome<()> {
     let is_accepted = match (&server.hosts[..], &server.loopback) {
         ([], None) => true,
         ([], Some(listener)) => !asked().is_some_and(|it| is_foreign(it, listener)),
-        (hosts, _) => (asked().and_then(|it| it.parse::<Authority>().ok()))
-            .is_some_and(|asked| hosts.iter().any(|it| it.eq_ignore_ascii_case(asked.host()))),
+        (hosts, _) => {
+            let is_listed = |name: &str| hosts.iter().any(|it| it.eq_ignore_ascii_case(name));
+            let is_own = |asked: &str| {
+                (asked.parse::<Authority>())
+                    .is_ok_and(|it| is_local(it.host()) || is_listed(it.host()))
+            };
+            // A proxy may replace `Host` by the server's address. A forged header can only add a refusal.
+            asked().is_some_and(is_own) && elements(headers, FORWARDED_HOST.clone()).all(is_own)
+        }
     };
     if is_accepted {
         return Ok(());
@@ -183,12 +191,17 @@ fn is_foreign(host: &str, (own_name, own_port): &(String, u16)) -> bool {
         Some((name, port)) if !port.ends_with(']') => (name, port.parse().unwrap_or(*own_port)),
         _ => (host, 80),
     };
+    port == *own_port
+        && !name.trim_end_matches('.').eq_ignore_ascii_case(own_name)
+        && !is_local(name)
+}
+
+/// Returns whether no other site can own this name: it is `localhost`, a name below it, or an IP address.
+fn is_local(name: &str) -> bool {
     let name = name.trim_end_matches('.');
     let is_localhost = |label: &str| label.eq_ignore_ascii_case("localhost");
-    port == *own_port
-        && !name.eq_ignore_ascii_case(own_name)
-        && !name.rsplit('.').next().is_some_and(is_localhost)
-        && name.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
+    name.rsplit('.').next().is_some_and(is_localhost)
+        || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
 }
 
 /// Returns the request's origin if the server's options list it.

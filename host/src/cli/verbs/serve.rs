@@ -149,13 +149,14 @@ pub(crate) struct Serve {
     /// Some clients make only that one request. Other reads return up to 1M, which is also the least.
     #[arg(long, value_name = "BYTES", default_value = "16M", value_parser = parse_bytes)]
     catch_up_bytes_max: u64,
-    /// Answer only requests for this host name; may be repeated
+    /// Answer only requests for this host name, localhost and IP addresses; may be repeated
     ///
-    /// This prevents DNS rebinding attacks, in which another site's web page accesses the server. /healthz and /readyz
-    /// answer any host name.
+    /// This prevents DNS rebinding attacks, in which another site's web page accesses the server. A proxy must pass the
+    /// name as Host or X-Forwarded-Host. /healthz and /readyz answer any host name.
     ///
     /// By default, a server on a loopback address without tokens or TLS answers to localhost, to IP addresses, and to
-    /// any name with another port, as a proxy sends it. Other servers answer to all names.
+    /// any name with another port, as a proxy sends it. Other servers answer to all names. On another address, a server
+    /// without tokens needs this option to start.
     #[arg(long = "allow-host", value_name = "HOST", value_parser = parse_host, value_delimiter = ',')]
     hosts: Vec<String>,
     /// Encrypt connections with this certificate, a PEM file
@@ -254,6 +255,9 @@ impl Serve {
         let command = command();
         let verb = command.find_subcommand("serve");
         verb.map_or(Ok(()), |it| self.refuse_unused(it))?;
+        if let Ok(address) = listener.local_addr() {
+            check_reach(address, self.is_guarded(), &self.hosts)?;
+        }
         // Another site's page has no token, and its name is not in the certificate.
         let is_open = tokens.is_none() && tls.is_none();
         let address = (listener.local_addr().ok())
@@ -426,6 +430,18 @@ async fn listen(host_and_port: &str) -> io::Result<TcpListener> {
 #[cfg(not(feature = "tls"))]
 enum Tls {}
 
+/// Refuses to let other machines in without a token, unless the operator has named the server's hosts.
+fn check_reach(address: SocketAddr, is_guarded: bool, hosts: &[String]) -> Result<(), Failure> {
+    if address.ip().to_canonical().is_loopback() || is_guarded || !hosts.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "everyone who can reach {address} could read and erase all records; give --tokens FILE, or listen on 127.0.0.1; \
+         on a network that you trust, give the server's name as --allow-host instead"
+    );
+    Err(Failure::new("invalid_argument", message))
+}
+
 /// Returns a warning for the operator if other machines may reach the server.
 fn warning(address: SocketAddr, is_guarded: bool, is_encrypted: bool) -> Option<&'static str> {
     match (address.ip().is_loopback(), is_guarded, is_encrypted) {
@@ -562,7 +578,22 @@ async fn close(
 
 #[cfg(test)]
 mod tests {
-    use super::warning;
+    use super::{check_reach, warning};
+
+    #[test]
+    fn other_machines_get_in_only_with_tokens_or_a_named_host() {
+        let is_refused = |address: &str, is_guarded, hosts: &[String]| {
+            check_reach(address.parse().unwrap(), is_guarded, hosts).is_err()
+        };
+        for local in ["127.0.0.1:8080", "[::1]:8080", "[::ffff:127.0.0.1]:8080"] {
+            assert!(!is_refused(local, false, &[]));
+        }
+        for other in ["0.0.0.0:8080", "10.0.0.7:8080", "[::]:8080"] {
+            assert!(is_refused(other, false, &[]));
+            assert!(!is_refused(other, true, &[]));
+            assert!(!is_refused(other, false, &["log.example".to_owned()]));
+        }
+    }
 
     #[test]
     fn a_server_that_other_machines_can_reach_warns() {
