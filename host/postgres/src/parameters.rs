@@ -4,7 +4,6 @@
 use std::{
     collections::BTreeMap,
     env, fs,
-    net::IpAddr,
     path::{Path, PathBuf},
     str::FromStr,
 };
@@ -109,26 +108,16 @@ impl Parameters {
         Ok(this)
     }
 
-    /// Fills in the missing parameters. Version 0.3.0 needed a host in the URL, and ignored most variables. So with a host,
-    /// an unusable variable only causes a warning, unless it demands security.
+    /// Fills in the missing parameters.
     fn read_environment(&mut self) -> Result<()> {
-        let has_host = self.bytes("host").is_some();
-        if let Some(service) = self.text("service") {
+        let variable = env::var("PGSERVICE").ok().filter(|it| !it.is_empty());
+        if let Some(service) = self.text("service").or(variable) {
             self.read_service(&service)?;
-        } else if let Ok(service) = env::var("PGSERVICE") {
-            match self.read_service(&service) {
-                Err(error) if has_host => tracing::warn!("correct or unset PGSERVICE: {error}"),
-                read => read?,
-            }
         }
         for (name, variable) in VARIABLES {
             let is_missing = !self.values.contains_key(*name);
-            match env::var_os(variable).filter(|it| is_missing && !it.is_empty()) {
-                Some(value) if has_host && is_unusable(name, &value.to_string_lossy()) => {
-                    tracing::warn!("{variable} is unusable, and is ignored; correct or unset it");
-                }
-                Some(value) => self.set(name, value.into_encoded_bytes())?,
-                None => {}
+            if let Some(value) = env::var_os(variable).filter(|it| is_missing && !it.is_empty()) {
+                self.set(name, value.into_encoded_bytes())?;
             }
         }
         Ok(())
@@ -310,22 +299,6 @@ fn is_known(name: &str) -> bool {
 fn has_parameter(query: &str) -> bool {
     let mut pairs = query.split(['?', '&']).filter_map(|it| it.split_once('='));
     pairs.any(|it| is_known(it.0))
-}
-
-/// Returns whether this value would be refused. Always `false` for a parameter that concerns security.
-fn is_unusable(name: &str, value: &str) -> bool {
-    let is_in = |values: &[&str]| values.iter().any(|it| it.eq_ignore_ascii_case(value));
-    let mut list = value.split(',').map(str::trim).filter(|it| !it.is_empty());
-    match name {
-        "connect_timeout" => value.trim().parse::<i32>().is_err(),
-        "hostaddr" => list.any(|it| it.parse::<IpAddr>().is_err()),
-        "load_balance_hosts" => !is_in(&["disable", "random"]),
-        "min_protocol_version" => value != "3.0",
-        "port" => list.any(|it| it.parse::<u16>().is_err()),
-        "sslnegotiation" => !is_in(&["postgres", "direct"]),
-        "target_session_attrs" => !is_in(SESSION_TARGETS),
-        _ => false,
-    }
 }
 
 /// Returns the path of one of libpq's files in the user's home.

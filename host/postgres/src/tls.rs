@@ -3,7 +3,7 @@
 use std::{
     fmt::Display,
     path::{Path, PathBuf},
-    sync::{Arc, Once},
+    sync::Arc,
 };
 
 use proglog_engine::{Error, ErrorKind, Result, remote::authorities, secret, wire::crypto};
@@ -111,7 +111,11 @@ impl Level {
         ];
         let authorities = parameters.bytes("sslrootcert");
         Ok(match parameters.choice("sslmode", &levels)? {
-            Some(Self::Prefer) if authorities == Some(b"system") => Self::Require,
+            Some(level) if authorities == Some(b"system") && !matches!(level, Self::VerifyFull) => {
+                return Err(
+                    parameters.refusal("sslmode", "with sslrootcert=system, give verify-full")
+                );
+            }
             None if authorities.is_some() => Self::VerifyFull,
             None | Some(Self::Disable | Self::Prefer)
                 if parameters.bytes("requiressl") == Some(b"1") =>
@@ -140,23 +144,9 @@ fn default_file(name: &str) -> Option<PathBuf> {
 }
 
 fn client_key(parameters: &Parameters) -> Result<Option<CertifiedKey>> {
-    static WARNING: Once = Once::new();
     if parameters.choice("sslcertmode", &[("allow", true), ("disable", false)])? == Some(false) {
         return Ok(None);
     }
-    let is_named = parameters.bytes("sslcert").is_some() || parameters.bytes("sslkey").is_some();
-    match read_client_key(parameters) {
-        // Version 0.3.0 did not read the default files, which may be meant for another database.
-        Err(error) if !is_named => {
-            WARNING
-                .call_once(|| tracing::warn!("connecting without a client certificate: {error}"));
-            Ok(None)
-        }
-        key => key,
-    }
-}
-
-fn read_client_key(parameters: &Parameters) -> Result<Option<CertifiedKey>> {
     let certificate = (parameters.path("sslcert")).or_else(|| default_file("postgresql.crt"));
     let key = (parameters.path("sslkey")).or_else(|| default_file("postgresql.key"));
     match (certificate, key) {

@@ -145,17 +145,20 @@ fn urls_variables_and_files_work_as_for_psql() {
 }
 
 #[test]
-fn unusable_variables_and_files_that_a_release_ignored_stop_nothing() {
+fn unusable_variables_and_files_are_refused() {
     let client = Client::new();
+    client.write(".pg_service.conf", "[a]\nbad\n");
+    client.is_refused("URL", "PGSERVICE=missing", "[missing]");
+    client.is_refused("URL", "PGSERVICE=a", "lacks =");
+    client.is_refused("URL", "PGCONNECT_TIMEOUT=10s", "whole number");
+    client.is_refused("URL", "PGTARGETSESSIONATTRS=standby", "primary");
+    for mode in ["disable", "prefer", "require", "verify-ca"] {
+        let url = format!("URL?sslrootcert=system&sslmode={mode}");
+        client.is_refused(&url, "", "verify-full");
+    }
     client.write(".postgresql/postgresql.crt", "without a key");
-    let variables = "PGSERVICE=missing PGCONNECT_TIMEOUT=10s PGHOSTADDR=none PGLOADBALANCEHOSTS=1 \
-                     PGMINPROTOCOLVERSION=3.2 PGSSLNEGOTIATION=1 PGTARGETSESSIONATTRS=standby";
-    assert_eq!(client.proglog("URL", variables), Ok(()));
-    client.is_refused("URL", &format!("{variables} PGREQUIRESSL=1"), "TLS");
-    client.is_refused("URL?sslcert=HOME/.postgresql/postgresql.crt", "", "sslkey");
-    client.write(".pg_service.conf", "[a]\nbad\n[b]\nbad\nsslmode=require\n");
-    assert_eq!(client.proglog("URL", "PGSERVICE=a"), Ok(()));
-    client.is_refused("URL", "PGSERVICE=b", "TLS");
+    client.is_refused("URL", "", "sslkey");
+    assert_eq!(client.proglog("URL?sslcertmode=disable", ""), Ok(()));
 }
 
 #[test]
