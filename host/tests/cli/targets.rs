@@ -438,14 +438,17 @@ fn a_redaction_by_path_erases_or_reports_each_copy() {
     }
     site.ok("DELETE /v1/stream/deleted-child", "");
     site.stop();
+    // Without the server's lock, the command could change only the one log.
+    let lock = Log::open(&site.dir, Options::new()).unwrap();
+    assert!(run(&site, "redact data/streams/locked 0", 5).contains("/v1/stream/locked"));
+    assert!(run(&site, "tail data/streams/locked", 0).contains("secret-locked"));
+    lock.close().unwrap();
     for (name, stream, is_left) in [
         ("fork", "fork", false),
         ("deleted", "deleted", false),
         ("source", "source-child", true),
-        ("locked", "locked", true),
+        ("locked", "locked", false),
     ] {
-        // Without the server's lock, the command can change only the one log.
-        let _lock = (name == "locked").then(|| Log::open(&site.dir, Options::new()).unwrap());
         let printed = run(&site, &format!("redact data/streams/{stream} 0 --json"), 0);
         assert!(
             printed.contains(&format!("\"copies_left\":{is_left}")),

@@ -140,6 +140,16 @@ impl StreamPath {
         if !self.server.join(CATALOG_FILE).exists() || !self.may_have_relatives() {
             return Ok(None);
         }
+        if !self.is_unserved() && has_log(&self.directory) && DISK.lock_log(&self.server).is_none()
+        {
+            let message = format!(
+                "the stream's forks may have the record too, and {} is in use; stop its server, or give the stream's \
+                 URL, which ends in /v1/stream/{}",
+                self.server.display(),
+                self.name
+            );
+            return Err(Error::new(ErrorKind::Locked, message));
+        }
         // A new stream may be only in the journal. Look there first, because a checkpoint may be writing its files.
         let is_missing = || {
             check_server(&self.server).is_ok()
