@@ -169,6 +169,8 @@ impl Server {
                 headers.entry(header::CACHE_CONTROL).or_insert(no_store);
             }
             if is_head {
+                // A handler of HEAD has no body, so it does not know the length of a GET.
+                let bytes = bytes.filter(|&it| it > 0);
                 headers.extend(bytes.map(|it| (header::CONTENT_LENGTH, it.into())));
                 *response.body_mut() = Body::empty();
             }

@@ -18,6 +18,7 @@ pub(super) enum Condition {
 
 impl Condition {
     /// Refuses a change that has any other condition, because its handler would carry it out regardless.
+    /// `If-Unmodified-Since` must be ignored, because no resource has a modification date.
     pub(super) fn refuse_others(self, call: &Call) -> Outcome<()> {
         if call.head.method.is_safe() {
             return Ok(());
@@ -28,7 +29,6 @@ impl Condition {
             header::IF_NONE_MATCH => {
                 self != Self::IfAbsent || headers.get_all(*name).iter().any(|it| it != "*")
             }
-            header::IF_UNMODIFIED_SINCE => true,
             _ => false,
         };
         let ignored = headers.keys().find(is_ignored);

@@ -113,6 +113,18 @@ impl Site {
 }
 
 #[tokio::test]
+async fn a_stream_has_no_modification_date_and_its_head_no_length() {
+    let site = Site::new().await;
+    let (status, headers, _) = site.send("HEAD /v1/stream/s", None, &[]).await;
+    assert_eq!((status, headers.get("content-length")), (200, None));
+    let date = ("if-unmodified-since", "Sat, 01 Jan 2000 00:00:00 GMT");
+    assert_eq!(
+        site.send("DELETE /v1/stream/s", Some(date), &[]).await.0,
+        204
+    );
+}
+
+#[tokio::test]
 async fn every_change_evaluates_its_condition_or_is_refused() {
     let site = Site::new().await;
     let before = site.state().await;
@@ -124,8 +136,7 @@ async fn every_change_evaluates_its_condition_or_is_refused() {
                 path.replace("{*name}", "s").replace("{id}", "YQ")
             );
             let line = line.replace(['{', '}'], "");
-            let date = ("if-unmodified-since", "Sat, 01 Jan 2000 00:00:00 GMT");
-            for condition in [STALE, ABSENT, ("if-none-match", "\"tag\""), date] {
+            for condition in [STALE, ABSENT, ("if-none-match", "\"tag\"")] {
                 let (expected, (lines, body)) = match (route.condition, condition) {
                     (Condition::IfMatch, STALE) if path.contains("{*name}") => {
                         (412, site.examples(&line).await)
