@@ -938,6 +938,15 @@ fn a_server_does_not_start_without_its_journal_until_a_repair_or_a_restore() {
             assert!(said.contains(".journal is missing"), "{said}");
         }
         assert_eq!(site.run("verify", &[&site.dir]).0, 1);
+        let copy = site.beside("copy");
+        for (code, said) in [
+            site.run("checkpoint", &[&site.dir]),
+            site.run("snapshot", &[&site.dir, &copy]),
+            site.run("repair", &[&site.dir, &"--to", &copy]),
+            site.run("restore", &[&site.dir, &"--dir", &copy]),
+        ] {
+            assert!(code != 0 && said.contains(".journal is missing"), "{said}");
+        }
         match remedy {
             "copy" => fs::rename(&hidden, &journal).unwrap(),
             "repair" => {

@@ -61,8 +61,10 @@ pub fn ask_for_checkpoint(directory: &Path) {
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Locked`] if records are in the journal, and the server is stopped. [`ErrorKind::Io`].
+/// [`ErrorKind::Locked`] if records are in the journal, and the server is stopped. [`ErrorKind::Io`], also if the
+/// journal has vanished.
 pub fn check_server(server: &Path) -> Result<()> {
+    Observer::check_present(server)?;
     Backlog::of_server(server)?.map_or(Ok(()), |it| it.wait_for_checkpoint(|| false))
 }
 

@@ -16,7 +16,7 @@ pub use crate::tools::backlog::ask_for_checkpoint;
 pub use crate::tools::backlog::{WAIT_MAX, check_server, report_waits_to, wait_for_stream};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Result,
-    log::Unreadable,
+    log::{Observer, Unreadable},
     metrics::METRICS,
     streams::Standalone,
     tools::backlog::{Backlog, has_index},
@@ -44,7 +44,7 @@ pub struct Checkpointed {
 /// # Errors
 ///
 /// [`ErrorKind::Locked`] if another writer has the directory open. [`ErrorKind::Io`] if a stream cannot be written: its
-/// records stay in the journal. Also `Io` if the journal is unreadable: use
+/// records stay in the journal. Also `Io` if the journal is missing or unreadable: use
 /// [`metadata::repair`](crate::metadata::repair) to discard the unreadable appends. [`ErrorKind::InvalidArgument`] for
 /// invalid options, or a directory that is not a server's.
 pub fn checkpoint(server: &Path, kind: EngineKind, options: Options) -> Result<Checkpointed> {
@@ -59,6 +59,7 @@ pub fn checkpoint(server: &Path, kind: EngineKind, options: Options) -> Result<C
         );
         return Err(Error::new(ErrorKind::InvalidArgument, message));
     }
+    Observer::check_present(server)?;
     let Some(backlog) = Backlog::of_server(server)? else {
         return Backlog::of_stream(server)?.map_or(Ok(Checkpointed::default()), |it| {
             let (stream, server) = (server.display(), it.server.display());

@@ -36,7 +36,7 @@ use self::{
 use crate::{
     Engine, Error, ErrorKind, Home, Mode, Result,
     copy::{joined, read_portion},
-    log::{READERS_FILE, Summary},
+    log::{Observer, READERS_FILE, Summary},
     metadata::{
         config::{Config, home_of},
         manifest, summary,
@@ -306,6 +306,7 @@ impl Mirror {
         let Some(path) = self.from.backend.path() else {
             return Ok(None);
         };
+        Observer::check_present(path)?;
         Backlog::of_server(path)?.map_or_else(|| Backlog::of_stream(path), |it| Ok(Some(it)))
     }
 

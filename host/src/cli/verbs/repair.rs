@@ -33,8 +33,8 @@ use crate::cli::{
 /// not touched. If the repair is interrupted, run it again.
 ///
 /// In a server's directory, this also repairs all streams and the metadata files, also if a file is missing or
-/// unreadable. It gives up the streams that have vanished. If the disk cannot read the server's
-/// journal, this gives up the unreadable appends, and writes the others to their streams.
+/// unreadable. It gives up the streams that have vanished. If the server's journal is missing or
+/// unreadable, this gives up those appends, and writes the others to their streams.
 ///
 /// The exit code is 1 if records or metadata were lost. No other writer may have the log open. The repair always runs
 /// as native code; --engine selects the engine that checks the result.

@@ -10,6 +10,7 @@ use proglog::{
     embed::JournalOwner,
     storage::{DirectoryLock, FsBackend},
 };
+use proglog_engine::home::STREAMS;
 
 use super::{
     CARRIED_FILE, SIGN_FILE, WANTED_FILE,
@@ -74,12 +75,21 @@ impl Observer {
         is_current.then(|| all.into_iter().map(|it| it.1).collect())
     }
 
+    /// Fails if the journal of the server in this directory has vanished.
+    pub(crate) fn check_present(server: &Path) -> Result<()> {
+        let journal = Self::new(&server.join(STREAMS));
+        // Look twice, because a running server creates the journal before its sign, and removes it after.
+        let is_lost = || !journal.exists() && server.join(SIGN_FILE).exists();
+        match is_lost() && is_lost() {
+            true => Err(missing_error(&journal.0, &server.display().to_string())),
+            false => Ok(()),
+        }
+    }
+
     /// Returns the error with which a replay of a stopped server's journal would fail.
     pub(crate) fn unreadable(&self, server: &Path) -> Option<Error> {
-        // Look twice, because a running server creates the journal before its sign, and removes it after.
-        let is_lost = || !self.exists() && server.join(SIGN_FILE).exists();
-        if is_lost() && is_lost() {
-            return Some(missing_error(&self.0, &server.display().to_string()));
+        if let Err(error) = Self::check_present(server) {
+            return Some(error);
         }
         let all = (self.exists() && !self.is_in_use()).then(|| self.read(&mut |_| ()))??;
         let error = all.into_iter().find_map(|it| it.unreadable)?;

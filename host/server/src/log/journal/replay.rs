@@ -117,8 +117,8 @@ impl Journal {
 
 pub(super) fn missing_error(journal: &Path, server: &str) -> Error {
     let message = format!(
-        "{} is missing, and may have had acknowledged appends; if this directory is a copy, copy it again with its \
-         hidden files, or else give up those appends with `proglog repair {server}`",
+        "{} is missing, and may have had acknowledged appends; mount or put back its directory, or repeat a copy with \
+         the hidden files; otherwise give up those appends with `proglog repair {server}`",
         journal.display()
     );
     Error::new(ErrorKind::Io, message)
@@ -140,7 +140,7 @@ pub(super) fn list_parts(disk: &dyn Disk, journal: &Path) -> Result<Option<Vec<(
         names => names.map_err(|error| {
             let message = format!(
                 "{}; remove the cause, or give up the journal with its appends and its new streams: move it \
-                 elsewhere with `mv`",
+                 elsewhere with `mv`, and run `proglog repair`",
                 failed("read", journal, &error)
             );
             Error::new(ErrorKind::Io, message)

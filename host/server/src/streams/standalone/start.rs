@@ -13,7 +13,7 @@ const COMPARED_AT_START_MAX: usize = 256;
 
 impl Standalone {
     /// Replays the journal, and loads the catalog if that is quick. Fails only if the cluster is unavailable,
-    /// the directory has a newer format, or the journal cannot be read.
+    /// the directory has a newer format, or the journal is missing or unreadable.
     pub(in crate::streams) fn start(&mut self) -> Result<()> {
         let (started, found) = self.losses.collect_unreadable(|| self.replay_and_compare());
         self.unreadable.extend(found);

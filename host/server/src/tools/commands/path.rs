@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
+    log::Observer,
     metadata::{
         config::{Config, Expiry},
         lost,
@@ -140,6 +141,7 @@ impl StreamPath {
         if !self.server.join(CATALOG_FILE).exists() || !self.may_have_relatives() {
             return Ok(None);
         }
+        Observer::check_present(&self.server)?;
         if !self.is_unserved() && has_log(&self.directory) && DISK.lock_log(&self.server).is_none()
         {
             let message = format!(
