@@ -277,15 +277,12 @@ impl Parameters {
                 continue;
             }
             let section = lines.take_while(|it| !it.starts_with('['));
-            // Read on after a bad line, since a later one may demand security.
-            let mut read = Ok(());
             for line in section.filter(|it| !it.is_empty() && !it.starts_with('#')) {
-                read = read.and(match line.split_once('=') {
-                    Some((name, value)) => self.set_default(name, value.into()),
-                    None => Err(invalid("a line of its service lacks =")),
-                });
+                let pair = line.split_once('=');
+                let (name, value) = pair.ok_or_else(|| invalid("a line of its service lacks ="))?;
+                self.set_default(name, value.into())?;
             }
-            return read;
+            return Ok(());
         }
         let message = format!("no service file of PostgreSQL has {heading}; check PGSERVICEFILE");
         Err(Error::new(ErrorKind::InvalidArgument, message))

@@ -387,6 +387,7 @@ fn the_two_kinds_of_server_take_turns_but_do_not_mix() {
     let output = nodes
         .proglog("serve --listen 127.0.0.1:0 --join --dir")
         .arg(directory.path())
+        .env_remove("PROGLOG_NATS_URL")
         .output()
         .unwrap();
     assert!(String::from_utf8_lossy(&output.stderr).contains("--engine nats"));

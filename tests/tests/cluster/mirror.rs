@@ -109,7 +109,12 @@ fn many_records_come_back_the_same_though_the_mirror_is_killed(store: &dyn Store
                     _ => format!("{} --engine native", copy.display()),
                 };
                 for verb in ["info", "serve --listen 127.0.0.1:0 --dir"] {
-                    let output = store.proglog(&format!("{verb} {copy}")).output().unwrap();
+                    let mut command = store.proglog(&format!("{verb} {copy}"));
+                    if direction != "--to" {
+                        command
+                            .env_remove(format!("PROGLOG_{}_URL", store.engine().to_uppercase()));
+                    }
+                    let output = command.output().unwrap();
                     let error = String::from_utf8_lossy(&output.stderr);
                     assert!(error.contains("is an unfinished copy"), "{output:?}");
                 }
