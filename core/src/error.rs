@@ -2,7 +2,7 @@
 
 use std::{io, ops::Deref};
 
-use crate::{Gap, GapCause, Offset, file_names::store_name};
+use crate::{Gap, GapCause, Offset};
 
 /// A result with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -408,23 +408,6 @@ impl Error {
     /// Returns whether a record may be intact, and the disk has only failed to deliver it.
     pub(crate) fn is_unreadable(&self) -> bool {
         matches!(self, Self::Corrupt { reason, .. } if *reason == Damaged::Unreadable)
-    }
-
-    /// Turns the error of an unreadable record into one that no caller skips as damage.
-    pub(crate) fn as_failed_read(&self) -> Option<BoxedError> {
-        let &Self::Corrupt {
-            segment,
-            offset,
-            reason: Damaged::Unreadable,
-            ..
-        } = self
-        else {
-            return None;
-        };
-        let why = format!(
-            "the disk does not deliver the record at offset {offset}; try again, or repair the log to give it up"
-        );
-        Some(Self::io("read", store_name(segment), io::Error::other(why)))
     }
 
     /// Returns whether a record's bytes are missing from the store.

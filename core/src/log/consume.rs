@@ -4,7 +4,10 @@
 use std::time::Duration;
 use std::{fmt, sync::Arc};
 
-use super::shared::{Shared, consumers::Progress};
+use super::{
+    files::as_failed_read,
+    shared::{Shared, consumers::Progress},
+};
 use crate::{
     Error, Log, Next, Offset, Result, Subscription,
     error::BoxedError,
@@ -265,7 +268,7 @@ pub fn consumer_error(error: Error) -> (Error, Option<Offset>) {
             (error, Some(next))
         }
         // The record may be intact, and a queue would remove it after the next commit.
-        Error::Corrupt { offset, .. } if let Some(failed) = error.as_failed_read() => {
+        Error::Corrupt { offset, .. } if let Some(failed) = as_failed_read(&error) => {
             (failed.into(), Some(offset))
         }
         _ => (error, None),

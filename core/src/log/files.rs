@@ -13,7 +13,7 @@ use crate::{
     file_names::{
         COMPRESSED_FORMAT, CONSUMERS_FILE, CUT_SUFFIX, FORMAT_FILE, OUTBOX_FILE, SNAPSHOT_FILES,
         cut_name, index_base, is_garbage, is_set_aside, replacement_target, rewritten_to,
-        store_base,
+        store_base, store_name,
     },
     memory,
     segment::{remove_file, sync_directory},
@@ -315,6 +315,25 @@ fn cannot_read(backend: &impl Backend, name: &str) -> BoxedError {
     let advice = "try again; if it stays so, repair the log, or if that fails too, remove the file";
     let e = io::Error::other(format!("{}; {advice}", unreadable()));
     Error::io("read", format!("{}/{name}", backend.name()), e).unchanged()
+}
+
+/// Turns the error of an unreadable record into one that no caller skips as damage.
+pub(crate) fn as_failed_read(e: &Error) -> Option<BoxedError> {
+    match *e {
+        Error::Corrupt {
+            segment, offset, ..
+        } if e.is_unreadable() => {
+            let why = format!(
+                "the disk does not deliver the record at offset {offset}; try again, or repair the log to give it up"
+            );
+            Some(Error::io(
+                "read",
+                store_name(segment),
+                io::Error::other(why),
+            ))
+        }
+        _ => None,
+    }
 }
 
 pub(crate) fn has_compressed(backend: &impl Backend, bases: &[Offset]) -> Result<bool, BoxedError> {

@@ -9,7 +9,10 @@ use super::{
 use crate::{
     Error, GapCause, Offset, Record, Result,
     error::BoxedError,
-    log::shared::producer_table::{Checkpoint, ProducerTable, TableBuilder},
+    log::{
+        files::as_failed_read,
+        shared::producer_table::{Checkpoint, ProducerTable, TableBuilder},
+    },
     steps::{finish, pause},
     storage::Backend,
     sync::atomic::Ordering::Relaxed,
@@ -81,7 +84,7 @@ impl<B: Backend> Producers<B> {
                         at = at.next();
                     }
                 }
-                Err(e) if let Some(e) = e.as_failed_read() => return Err(if_gap.unwrap_or(e)),
+                Err(e) if let Some(e) = as_failed_read(&e) => return Err(if_gap.unwrap_or(e)),
                 Err(e) if e.is_missing() => {
                     let after = self.segments.after_damage(&e).unwrap_or(end);
                     at = after.max(at.next());
@@ -159,7 +162,7 @@ impl<B: Backend> Producers<B> {
             Err(e) if e.is_corrupt() && !e.is_unreadable() => Ok(true),
             // Another thread has removed the segment meanwhile.
             Err(_) if end <= self.segments.list().lowest() => Ok(true),
-            Err(e) => Err(e.as_failed_read().unwrap_or(e)),
+            Err(e) => Err(as_failed_read(&e).unwrap_or(e)),
         }
     }
 
