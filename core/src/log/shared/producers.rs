@@ -6,7 +6,7 @@
 //! * It is created before the first record of a producer. Version 0.8.0 did not do so. A log without the file therefore
 //!   looks for producers in the records that it had when it was opened, as it removes them.
 //! * It covers every record before that record is removed, and covers only durable records. A removal that cannot read
-//!   what it needs for that fails. Only a repair forgets a producer.
+//!   what it needs for that fails, except as `allow_unread_removal` says. On a full disk, the file is written afterwards.
 //! * It is corrected when the log has lost records at its end, before their offsets are used again.
 
 mod search;
