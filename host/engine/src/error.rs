@@ -170,6 +170,15 @@ impl Error {
         Some(Self::new(ErrorKind::Io, message).with_fields(Some(fields.clone())))
     }
 
+    /// Returns whether the storage has failed. That says nothing about the log's files, unlike damage or a missing file.
+    #[doc(hidden)]
+    pub fn is_storage_failure(&self) -> bool {
+        match self.details.fields.0.as_deref() {
+            Some(ErrorFields::Io { kind, .. }) if kind == "NotFound" => false,
+            _ => self.kind().leaves_outcome_unknown() || self.as_failed_read().is_some(),
+        }
+    }
+
     /// Sets the flag that [`Error::is_refusal`] returns.
     #[doc(hidden)]
     pub fn with_refusal(mut self, is_refusal: bool) -> Self {

@@ -106,10 +106,7 @@ pub(crate) fn is_absent(engine: &dyn Engine, offset: Offset) -> bool {
 }
 
 pub(crate) fn is_damaged(engine: &dyn Engine, offset: Offset) -> Result<bool> {
-    match read_if_present(engine, offset) {
-        Err(error) if error.kind() == ErrorKind::Corrupt => Ok(true),
-        read => read.map(|_| false),
-    }
+    Ok(unless_damaged(read_if_present(engine, offset))?.is_none())
 }
 
 /// Reads a record. Returns `None` if it is missing, removed or damaged.

@@ -9,7 +9,7 @@ use proglog::{Offset, Record};
 
 use self::{
     family::Family,
-    intent::{is_unreadable, of_another_stream, warn_of_copy},
+    intent::{is_storage_failure, is_unreadable, of_fork, warn_of_copy},
 };
 use super::{Stream, summarize::SummaryKeeper};
 use crate::{
@@ -99,8 +99,9 @@ impl<'a> Redaction<'a> {
         })
     }
 
-    /// Returns whether the redaction extends to other streams. Fails if a member that it `must_reach` is unavailable.
-    /// `includes_deleted` selects among the deleted relatives that are not descendants.
+    /// Returns whether the redaction extends to other streams. Fails if the storage does not deliver one of them, or if a
+    /// member that it `must_reach` is unavailable. `includes_deleted` selects among the deleted relatives that are not
+    /// descendants.
     pub(super) fn find_copies(
         &mut self,
         must_reach: impl Fn(&Arc<Stream>) -> bool,
@@ -108,17 +109,17 @@ impl<'a> Redaction<'a> {
     ) -> Outcome<bool> {
         let (family, offset) = (self.family, self.offset);
         for member in &family.members[1..] {
+            let is_reached =
+                || family.is_dependent(member) || member.is_deleted() && includes_deleted(member);
             match family.copy_in(member, offset, self.record.as_ref()) {
                 Ok(None) => {}
-                Ok(Some(copy))
-                    if family.is_dependent(member)
-                        || member.is_deleted() && includes_deleted(member) =>
-                {
-                    self.dependents.push((member, copy))
+                Ok(Some(copy)) if is_reached() => self.dependents.push((member, copy)),
+                Err(error) if is_storage_failure(&error) && is_reached() => {
+                    return Err(of_fork(member, error));
                 }
                 Ok(Some(None)) if matches!(may_have_value(member, offset), Ok(false)) => {}
                 Err(error) if must_reach(member) && !is_unreadable(&error) => {
-                    return Err(of_another_stream(error));
+                    return Err(of_fork(member, error));
                 }
                 Ok(Some(_)) | Err(_) => self.holders.push(member),
             }
@@ -179,11 +180,14 @@ impl<'a> Redaction<'a> {
                 copy.as_ref(),
                 &mut self.copies,
             ) {
-                Err(error) if error.log_kind() == Some(ErrorKind::Corrupt) => {
+                Err(error)
+                    if error.log_kind() == Some(ErrorKind::Corrupt)
+                        && !is_storage_failure(&error) =>
+                {
                     self.holders.push(member)
                 }
                 Err(error) if !(self.visible)(&member.config.name) => {
-                    return Err(of_another_stream(error));
+                    return Err(of_fork(member, error));
                 }
                 redacted => drop(redacted?),
             }

@@ -1,6 +1,9 @@
 //! Redactions that meet forks, damage and faults.
 
-use proglog::Durability;
+use proglog::{
+    Durability,
+    storage::{Access, Backend, BackendFile},
+};
 
 use super::{A, B, ERROR, at_each_operation, text_call};
 use crate::{
@@ -8,6 +11,7 @@ use crate::{
         client::Call,
         damage::directory,
         log::Condition,
+        plan::Plan,
         request::{Change, Name, path},
         simulation::Simulation,
         volume::DiskFault,
@@ -87,6 +91,55 @@ fn a_resumed_redaction_stays_pending_while_a_fork_cannot_be_opened() {
         assert!(!is_pending(simulation));
         has_waited
     });
+}
+
+#[test]
+fn failed_reads_leave_no_copy_in_a_fork_and_erase_no_deleted_one() {
+    let redact = Call::new("DELETE", path("records", A) + "?offset=1");
+    // The bad page is the record's own, or is shared with the fork's last record.
+    let layouts: [(fn(&mut Plan), _); 2] =
+        [(Plan::use_tiny_segments, "1.store"), (|_| (), "0.store")];
+    for ((layout, store), is_deleted) in
+        layouts.into_iter().flat_map(|it| [(it, false), (it, true)])
+    {
+        let mut simulation = Simulation::scripted(layout);
+        let succeeds = |simulation: &Simulation, call: Call| {
+            let answer = simulation.ask(&call);
+            assert!(answer.is_success(), "{store}, {call}: {answer}");
+            answer.body
+        };
+        let fork = text_call("PUT", B, "").header("stream-forked-from", Some(path("stream", A)));
+        let [one, secret] =
+            [("PUT", "one "), ("POST", "secret ")].map(|it| text_call(it.0, A, it.1));
+        for call in [one, secret, fork, text_call("POST", B, "own")] {
+            succeeds(&simulation, call);
+        }
+        let files = simulation.disk.volume().files(&directory(B)).unwrap();
+        if is_deleted {
+            succeeds(&simulation, text_call("DELETE", B, ""));
+        }
+        simulation.shut_down(None).unwrap();
+        let content = files.get(store).unwrap();
+        simulation.start().unwrap();
+        files.fail_reads(store, 0..1);
+        let answer = simulation.ask(&redact);
+        assert!(
+            answer.body.contains("try again"),
+            "{store}, {is_deleted}: {answer}"
+        );
+
+        // The disk delivers the file again.
+        simulation.end_process();
+        files.remove(store).unwrap();
+        let file = files.open(store, Access::Create).unwrap();
+        file.write_at(&content, 0).unwrap();
+        simulation.start().unwrap();
+        succeeds(&simulation, redact.clone());
+        if is_deleted {
+            succeeds(&simulation, Call::new("POST", path("removed", B)));
+        }
+        assert_eq!(succeeds(&simulation, text_call("GET", B, "")), "one own");
+    }
 }
 
 #[test]

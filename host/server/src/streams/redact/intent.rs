@@ -97,10 +97,19 @@ fn intent_at(engine: &dyn Engine, bounds: &Bounds, offset: Offset) -> Outcome<In
 
 /// Logs the error and returns a generic one, because the message may name a stream that the client must not see.
 pub(in crate::streams) fn of_another_stream(error: ServerError) -> ServerError {
+    hide(error, "")
+}
+
+/// Like [`of_another_stream`], for a known stream.
+pub(super) fn of_fork(fork: &Stream, error: ServerError) -> ServerError {
+    hide(error, &format!(" in stream {:?}", fork.config.name))
+}
+
+fn hide(error: ServerError, place: &str) -> ServerError {
     let Some(kind) = error.log_kind().filter(|_| !error.is_lost_race()) else {
         return error;
     };
-    tracing::warn!("a redaction is unfinished: {error}");
+    tracing::warn!("a redaction is unfinished{place}: {error}");
     let message = "a redaction has failed in this stream or a fork of it; see the server's standard error, and try again";
     Error::new(kind, message).into()
 }
@@ -110,6 +119,11 @@ pub(super) fn warn_of_copy(name: &str, offset: Offset) {
     tracing::warn!(
         "stream {name:?} may still have the redacted record {offset}; repair any damage, and redact the record there"
     );
+}
+
+/// Returns whether the storage has failed, so that the stream may be intact, and another attempt may succeed.
+pub(in crate::streams) fn is_storage_failure(error: &ServerError) -> bool {
+    matches!(error, ServerError::Log(it) if it.is_storage_failure())
 }
 
 /// Returns whether `error` means that a related stream is damaged or was erased meanwhile.

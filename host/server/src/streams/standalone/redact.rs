@@ -30,13 +30,16 @@ use crate::{
         summary,
     },
     sha256,
-    storage::{home::RemovedName, set_aside},
+    storage::{
+        home::{RemovedName, disk::failed},
+        set_aside,
+    },
     streams::{
         Settings, Stream,
         redact::{
             Redaction, RedactionTerms, Redactor,
             family::Family,
-            intent::{current_intent, of_another_stream},
+            intent::{current_intent, is_storage_failure, of_another_stream},
             is_summarized, withdraw_summary,
         },
         registry::{Registry, claims::Claim},
@@ -244,7 +247,7 @@ impl Redactions {
 
     /// Redacts the record in those removed relatives of `family` that descend from `family[0]`, or that the caller
     /// `administers`. Erases those in which that is impossible, but fails instead if a restore has replaced one: nobody
-    /// has asked for its deletion. Returns `true` if no copy is left.
+    /// has asked for its deletion. Also fails, and erases none, if the disk fails. Returns `true` if no copy is left.
     fn redact_removed_relatives(
         &self,
         family: &[Arc<Stream>],
@@ -264,12 +267,12 @@ impl Redactions {
         let own = family[0].file.home().backend.path();
         let (files, origin) = (&self.removed_files, family[0].current());
         let mut related = files.related(ids.collect());
-        let read = |it| Config::read_if_whole(&files.home_of(it)).ok().flatten();
+        let read = |it| of_removed(Config::read_if_whole(&files.home_of(it))).map(Option::flatten);
         // Only a caller who administers all streams has the empty name. That one needs no configurations.
         let administers_all = administers("");
         let examined = related.iter().filter(|_| !administers_all);
         let mut configs: HashMap<_, _> = examined
-            .filter_map(|&it| Some((it.id, Arc::new(read(it)?))))
+            .filter_map(|&it| Some((it.id, Arc::new(read(it).ok()??))))
             .collect();
         configs.extend(family.iter().map(|it| (it.config.id, it.current())));
         let may_delete = |id| {
@@ -282,21 +285,31 @@ impl Redactions {
         };
         let lacks = |it: RemovedName| {
             let (home, is_same_stream) = (files.home_of(it), it.id == origin.id);
-            lacks_record(&self.settings.home, &home, offset, record, is_same_stream)
+            let lacks = lacks_record(&self.settings.home, &home, offset, record, is_same_stream);
+            of_removed(lacks).map(Option::flatten)
         };
-        related.retain(|&it| files.home_of(it).backend.path() != own && lacks(it) != Some(true));
-        let (mut reached, spared): (Vec<_>, Vec<_>) = related
-            .into_iter()
-            .partition(|it| administers_all || it.source == origin.id || may_delete(it.id));
-        reached.retain(|&it| {
-            let is_redacted = lacks(it) == Some(false) && self.redact_removed(it, offset).is_ok();
-            !is_redacted || lacks(it) != Some(true)
-        });
+        related.retain(|&it| files.home_of(it).backend.path() != own);
+        let (mut reached, mut are_spared) = (Vec::new(), false);
+        for it in related {
+            if !(administers_all || it.source == origin.id || may_delete(it.id)) {
+                are_spared |= !matches!(lacks(it), Ok(Some(true)));
+                continue;
+            }
+            let is_gone = match lacks(it)? {
+                Some(false) => {
+                    of_removed(self.redact_removed(it, offset))?.is_some()
+                        && lacks(it)? == Some(true)
+                }
+                lacks => lacks.is_some(),
+            };
+            reached.extend((!is_gone).then_some(it));
+        }
         let is_replaced = |it: &&RemovedName| {
             !it.is_known_deletion() || family.iter().any(|member| member.config.id == it.id)
         };
-        let replaced = reached.iter().filter(is_replaced);
-        if let Some(config) = replaced.filter_map(|&it| read(it)).find(|it| !it.is_erased) {
+        let replaced = reached.iter().filter(is_replaced).map(|&it| read(it));
+        let replaced: Vec<_> = replaced.collect::<Outcome<_>>()?;
+        if let Some(config) = replaced.into_iter().flatten().find(|it| !it.is_erased) {
             let name = match administers(&config.name) {
                 true => format!("{:?}", config.name),
                 false => "a fork".to_owned(),
@@ -308,7 +321,7 @@ impl Redactions {
             );
             return Err(ServerError::protocol(409, "exists", message));
         }
-        Ok(files.delete_related(reached) && spared.is_empty())
+        Ok(files.delete_related(reached) && !are_spared)
     }
 
     /// Redacts a record of a removed stream. Does nothing if that would withdraw a summary whose records are gone.
@@ -364,10 +377,16 @@ impl Redactions {
                 stream.config.name
             );
         }
-        let record = self.record_at(stream, offset).ok().flatten();
+        let record = match self.record_at(stream, offset) {
+            Err(error) if is_storage_failure(&error) => return Err(error),
+            read => read.ok().flatten(),
+        };
         let record = record.filter(|it| Some(sha256(it.frame())) == intent.record);
         // Ignore a refusal: the request has dealt with the replaced streams before it stored the intent.
-        let _ = self.redact_removed_relatives(family, offset, record.as_ref(), &|_| false);
+        match self.redact_removed_relatives(family, offset, record.as_ref(), &|_| false) {
+            Err(error) if is_storage_failure(&error) => return Err(error),
+            _ => {}
+        }
         let mut damaged = self.unreadable_forks(stream);
         Family::new(self, family).redact_copies(&intent, &mut HashSet::new(), &mut damaged)?;
         let waiting = (!damaged.is_empty()).then_some((*intent, damaged));
@@ -485,6 +504,19 @@ fn set_intent(stream: &Stream, intent: Option<Intent>) -> Outcome<()> {
     Ok((stream.file).update(|it| it.redacting = intent.clone().map(Box::new))?)
 }
 
+/// Returns `None` if a removed stream is damaged or gone. Fails if the disk does, because the stream may be intact.
+fn of_removed<T>(outcome: Result<T, impl Into<ServerError>>) -> Outcome<Option<T>> {
+    match outcome.map_err(Into::into) {
+        Err(error) if is_storage_failure(&error) => {
+            tracing::warn!("a redaction has failed in a deleted or replaced stream: {error}");
+            let message = "the disk has failed in a deleted or replaced stream that may have this record; try again, or erase \
+                           that stream with `proglog delete --removed`";
+            Err(Error::new(ErrorKind::Io, message).into())
+        }
+        outcome => Ok(outcome.ok()),
+    }
+}
+
 /// Returns whether no file of a removed stream has a copy or a part of the record. `None` if that cannot be told.
 fn lacks_record(
     server: &Home,
@@ -492,25 +524,28 @@ fn lacks_record(
     offset: Offset,
     record: Option<&Record>,
     is_same_stream: bool,
-) -> Option<bool> {
-    let (disk, path) = server.locate(home)?;
+) -> Result<Option<bool>> {
+    let Some((disk, path)) = server.locate(home) else {
+        return Ok(None);
+    };
     let is_leftover = |it: &String| {
         it.contains(".damaged-")
             || [".new", ".next", ".deleted"]
                 .iter()
                 .any(|end| it.ends_with(end))
     };
-    if disk.names(path).ok()?.iter().any(is_leftover) {
-        return None;
+    let names = disk.names(path).map_err(|it| failed("read", path, &it))?;
+    if names.iter().any(is_leftover) {
+        return Ok(None);
     }
-    let (log, summary) = (disk.inspect_log(path).ok()?, summary::describe(home).ok()?);
+    let (log, summary) = (disk.inspect_log(path)?, summary::describe(home)?);
     // Only a fork can have a part of a record.
     let may_share = |a: &Record, b: &Record| match is_same_stream {
         true => a.frame() == b.frame(),
         false => a.value().starts_with(b.value()),
     };
-    Some(match read_if_present(&*log, offset).ok()? {
+    Ok(Some(match read_if_present(&*log, offset)? {
         Some(copy) => record.is_some_and(|it| !may_share(it, &copy) && !may_share(&copy, it)),
         None => summary.is_none_or(|it| it.offset.is_some_and(|end| end <= offset)),
-    })
+    }))
 }
