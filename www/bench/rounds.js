@@ -68,7 +68,7 @@ const TMPFS = 0x01021994;
  */
 export async function measureAll(profile, { rounds, warmUps, ms, records, starts, scanned, only }, tell = () => {}) {
   if (statfsSync(profile).type === TMPFS) throw new Error(`${profile} is in memory; give a directory on a disk`);
-  const site = await Site.startPlain(profile);
+  const site = await Site.startPlain(profile, await serve());
   try {
     const version = site.version;
     // Measure opening first, before the append measurements write gigabytes to the profile.

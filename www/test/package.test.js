@@ -9,7 +9,7 @@ import { fileURLToPath } from "node:url";
 
 import { PROGRAM, Scratch, nativeStore } from "./program.js";
 import { afterEach, before, beforeEach, test } from "./in_browser.js";
-import { IN_CHROMIUM, IS_FIREFOX, Site } from "./site.js";
+import { IN_CHROMIUM, Site } from "./site.js";
 
 const WWW = join(dirname(fileURLToPath(import.meta.url)), "..");
 const VECTORS = join(WWW, "..", "tests", "vectors");
@@ -23,8 +23,7 @@ let site;
 let page;
 
 before(async () => {
-  // In Chromium, `Site.start` gives a private window, which keeps files in memory.
-  site = await (IS_FIREFOX ? Site.start() : Site.startPlain(join(scratch.path, "profile")));
+  site = await Site.start();
 });
 
 after(async () => {

@@ -3,10 +3,11 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Site } from "./site.js";
+import { Site, serve } from "./site.js";
 
 test("a private window is told that it cannot have a log, and keeps a replica in memory if it may", async () => {
-  const site = await Site.start({ "browser.privatebrowsing.autostart": true });
+  // The sources are not bundled here, so that Firefox loads them as they are, too.
+  const site = await Site.start({ "browser.privatebrowsing.autostart": true }, await serve());
   try {
     const page = await site.newPage();
     const error = await page.evaluate(() => proglog.Log.open("private").then(() => "opened", ({ kind, message }) => `${kind}: ${message}`));

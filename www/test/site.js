@@ -1,5 +1,6 @@
 // Serves the package's files to a real browser.
 
+import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
@@ -9,6 +10,8 @@ import { fileURLToPath } from "node:url";
 
 import { chromium } from "playwright-core";
 import { launch as launchFirefox } from "puppeteer-core";
+
+import { bundledFiles } from "./bundled.js";
 
 const WWW = join(dirname(fileURLToPath(import.meta.url)), "..");
 /** @type {Record<string, string>} */
@@ -48,17 +51,21 @@ export class Site {
 
   /**
    * @param {Record<string, boolean>} [extraPrefsFirefox] settings of Firefox
+   * @param {import("node:http").Server} [server] by default a new one, with the bundled sources
    */
-  static async start(extraPrefsFirefox = {}) {
-    const server = await serve();
+  static async start(extraPrefsFirefox = {}, server) {
+    server ??= await serveBundled();
     if (IS_FIREFOX) {
       // Use Puppeteer, because Playwright needs a patched Firefox. Their APIs match for the calls made here.
-      const browser = /** @type {any} */ (await launchFirefox({ browser: "firefox", executablePath: pathOf("firefox"), extraPrefsFirefox, timeout: 120_000 }));
+      // No test here needs an event for each request or a size for its windows, and Firefox is slow at both.
+      const options = { executablePath: pathOf("firefox"), extraPrefsFirefox, networkEnabled: false, defaultViewport: null, timeout: 120_000 };
+      const browser = /** @type {any} */ (await launchFirefox({ browser: "firefox", ...options }));
       browser.contexts = () => [browser];
       return new Site(server, browser, browser);
     }
-    const browser = await launch();
-    return new Site(server, browser, await browser.newContext());
+    // A temporary profile. In a private window, each read and write of a file is a message to another process.
+    const context = await chromium.launchPersistentContext("", launchOptions());
+    return new Site(server, context.browser() ?? assert.fail("Chromium has not started"), context);
   }
 
   /**
@@ -66,11 +73,11 @@ export class Site {
    * This needs Playwright 1.65: from 1.66 on, it emulates focus even with `noDefaults`.
    *
    * @param {string} profile the directory for the browser's profile
-   * @param {import("node:http").Server} [server] by default a new one, and so a new origin with empty storage
+   * @param {import("node:http").Server} [server] by default a new one with the bundled sources, and so a new origin with empty storage
    */
   static async startPlain(profile, server) {
     if (IS_FIREFOX) throw new Error("this site runs only in Chromium; give the test the options IN_CHROMIUM");
-    server ??= await serve();
+    server ??= await serveBundled();
     const args = [...ARGS, `--disable-features=${WINDOW_FEATURES}`, "--remote-debugging-port=0", `--user-data-dir=${profile}`, "about:blank"];
     const process = spawn(pathOf("chromium"), args, { stdio: ["ignore", "ignore", "pipe"], detached: true });
     const browser = await chromium.connectOverCDP(await debuggingUrlOf(process), { noDefaults: true });
@@ -199,7 +206,18 @@ export function until(page, holds, argument) {
 
 /** @param {string[]} [args] more arguments for Chromium */
 export function launch(args = []) {
-  return chromium.launch({ executablePath: pathOf("chromium"), args: [...ARGS, ...args, `--disable-features=${WINDOW_FEATURES},${PLAYWRIGHT_FEATURES}`] });
+  return chromium.launch(launchOptions(args));
+}
+
+/** @param {string[]} args */
+function launchOptions(args = []) {
+  return { executablePath: pathOf("headless"), args: [...ARGS, ...args, `--disable-features=${WINDOW_FEATURES},${PLAYWRIGHT_FEATURES}`] };
+}
+
+/** Like {@link serve}, but `src/` has only the bundled files. */
+export async function serveBundled() {
+  const files = await bundledFiles();
+  return serve(WWW, {}, (path) => (path.startsWith("/src/") ? (files.get(path) ?? assert.fail()) : readFileSync(join(WWW, path))));
 }
 
 /**
@@ -207,8 +225,9 @@ export function launch(args = []) {
  *
  * @param {string} [directory]
  * @param {Record<string, string>} [headers]
+ * @param {(path: string) => Uint8Array} [read] throws if there is no such file
  */
-export async function serve(directory = WWW, headers = {}) {
+export async function serve(directory = WWW, headers = {}, read = (path) => readFileSync(join(directory, path))) {
   const server = createServer(({ url = "/" }, response) => {
     const path = normalize(new URL(url, "http://localhost").pathname);
     for (const [name, value] of Object.entries(headers)) response.setHeader(name, value);
@@ -216,7 +235,7 @@ export async function serve(directory = WWW, headers = {}) {
     // Allow caching, or each of a test's many workers would fetch and compile the whole package again.
     if (directory === WWW && process.env["NODE_TEST_CONTEXT"]) response.setHeader("cache-control", "max-age=3600");
     try {
-      const bytes = readFileSync(join(directory, path));
+      const bytes = read(path);
       return response.setHeader("content-type", TYPES[extname(path)] ?? "application/octet-stream").end(bytes);
     } catch {
       return response.writeHead(404).end();
@@ -232,10 +251,11 @@ export function originOf(server) {
   return `http://127.0.0.1:${typeof address === "object" && address?.port}`;
 }
 
-/** Returns the path of an installed browser. @param {"chromium" | "firefox"} name */
+/** Returns the path of an installed browser. @param {"chromium" | "headless" | "firefox"} name */
 function pathOf(name) {
   const { status, stdout } = spawnSync(join(WWW, "../.ci/find-browser"), [name], { encoding: "utf8" });
-  if (status !== 0) throw new Error(`${name} was not found; run \`.ci/setup ${name}\`, or set ${name.toUpperCase()} to its path`);
+  const browser = name === "headless" ? "chromium" : name;
+  if (status !== 0) throw new Error(`${browser} was not found; run \`.ci/setup ${browser}\`, or set ${browser.toUpperCase()} to its path`);
   return stdout.trimEnd();
 }
 

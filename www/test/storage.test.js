@@ -4,8 +4,7 @@ import assert from "node:assert/strict";
 import { after } from "node:test";
 
 import { before, test } from "./in_browser.js";
-import { Scratch } from "./program.js";
-import { IN_CHROMIUM, IS_FIREFOX, Site, originOf, serve } from "./site.js";
+import { IN_CHROMIUM, Site, originOf, serveBundled } from "./site.js";
 
 /** @typedef {import("playwright-core").Page} Page */
 
@@ -38,24 +37,19 @@ const IGNORE_CASE = `const { getDirectoryHandle } = FileSystemDirectoryHandle.pr
     return getDirectoryHandle.call(this, stored ?? name, options);
   };`;
 
-const scratch = new Scratch();
 /** @type {Site} */
 let site;
 
-// A private window of Chromium has its files in memory, and charges for them differently.
-before(async () => void (site = await (IS_FIREFOX ? Site.start() : Site.startPlain(scratch.path))));
+before(async () => void (site = await Site.start()));
 
-after(async () => {
-  await site?.stop();
-  await scratch.remove();
-});
+after(() => site?.stop());
 
 /** Runs the body of an async function. @param {Page} page @param {string} body @returns {Promise<any>} */
 const run = (page, body) => page.evaluate(`(async () => { ${body} })()`);
 
 /** Opens a page of a new origin, whose storage is empty. @param {import("node:test").TestContext} t @param {number} [quotaSize] */
 async function newOrigin(t, quotaSize) {
-  const [server, page] = [await serve(), await site.newEmptyPage()];
+  const [server, page] = [await serveBundled(), await site.newEmptyPage()];
   t.after(() => page.close().finally(() => server.close()));
   await page.goto(originOf(server));
   await run(page, GLOBALS);
