@@ -928,7 +928,7 @@ fn files_that_vanish_below_a_tail_stay_a_loss_until_a_repair() {
 
 #[test]
 fn a_server_does_not_start_without_its_journal_until_a_repair_or_a_restore() {
-    for remedy in ["copy", "repair", "restore"] {
+    for remedy in ["copy", "checkpoint", "repair", "restore"] {
         let Frozen { mut site, old, .. } = Frozen::killed("native");
         let (journal, hidden) = (site.file(".journal", ""), site.beside("hidden"));
         fs::rename(&journal, &hidden).unwrap();
@@ -949,6 +949,12 @@ fn a_server_does_not_start_without_its_journal_until_a_repair_or_a_restore() {
         }
         match remedy {
             "copy" => fs::rename(&hidden, &journal).unwrap(),
+            // A journal that the command has emptied is not missed.
+            "checkpoint" => {
+                fs::rename(&hidden, &journal).unwrap();
+                assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
+                assert!(!journal.exists());
+            }
             "repair" => {
                 let (code, said) = site.run("repair", &[&site.dir]);
                 assert!(code == 1 && said.contains(".journal"), "{said}");
@@ -964,7 +970,7 @@ fn a_server_does_not_start_without_its_journal_until_a_repair_or_a_restore() {
         }
         site.start();
         let expected = match remedy {
-            "copy" => json!(ALL),
+            "copy" | "checkpoint" => json!(ALL),
             "repair" => json!(["first"]),
             _ => json!(["restored"]),
         };
