@@ -28,6 +28,11 @@ EXAMPLES := $(EXAMPLES_MANIFEST) --package wasmtime-example --package example-gu
 # The program of `make dist`, which the benchmarks measure.
 FASTEST := --profile release-lto --package proglog-host --features grpc,nats,postgres
 
+# With huge pages, rustc's allocator saves a seventh of the compile time. The benchmarks' peers must not get this setting.
+ifeq ($(shell uname),Linux)
+run dev check one test test-slow test-long: export MALLOC_CONF ?= thp:always,metadata_thp:always
+endif
+
 .PHONY: help run demo dist component dev check one test test-slow test-long test-platforms setup setup-rust setup-node fmt clippy lint types doc docs check-docs host-examples check-benchmarks bench bench-browser bench-server bench-nats bench-postgres \
 	fuzz instructions instructions-update logrotate openapi public-api shuttle tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
