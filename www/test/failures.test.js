@@ -8,7 +8,7 @@ import { after, afterEach, before, test } from "node:test";
 import { fileURLToPath } from "node:url";
 
 import { Scratch } from "./program.js";
-import { Site, launch, serve, valuesIn } from "./site.js";
+import { Site, launch, serveBundled, valuesIn } from "./site.js";
 
 /** @typedef {import("playwright-core").Page} Page */
 
@@ -46,7 +46,7 @@ before(async () => {
   // Block cookies and site data for one name of the web server.
   mkdirSync(join(profile, "Default"), { recursive: true });
   writeFileSync(join(profile, "Default/Preferences"), JSON.stringify({ profile: { content_settings: { exceptions: { cookies: { "localhost,*": { setting: 2 } } } } } }));
-  const web = await serve(served);
+  const web = await serveBundled(served);
   const [answer] = web.listeners("request");
   web.removeAllListeners("request").on("request", (request, response) => {
     if (isOffline) request.socket.destroy();

@@ -11,7 +11,7 @@ import { fileURLToPath } from "node:url";
 import { build } from "esbuild";
 
 import { Scratch, Server } from "./program.js";
-import { Site, serve } from "./site.js";
+import { Site, serveBundled } from "./site.js";
 
 /** @typedef {import("playwright-core").Page} Page */
 
@@ -33,7 +33,7 @@ let isOffline = false;
 before(async () => {
   mkdirSync(served);
   for (const name of readdirSync(WWW)) symlinkSync(join(WWW, name), join(served, name));
-  const web = await serve(served);
+  const web = await serveBundled(served);
   web.prependListener("request", ({ socket }) => isOffline && socket.destroy());
   site = await Site.startPlain(join(scratch.path, "profile"), web);
   server = await Server.start(join(scratch.path, "server"), ["--engine", "native", "--allow-origin", site.origin], undefined, "ignore");

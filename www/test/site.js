@@ -215,9 +215,9 @@ function launchOptions(args = []) {
 }
 
 /** Like {@link serve}, but `src/` has only the bundled files. */
-export async function serveBundled() {
+export async function serveBundled(directory = WWW) {
   const files = await bundledFiles();
-  return serve(WWW, {}, (path) => (path.startsWith("/src/") ? (files.get(path) ?? assert.fail()) : readFileSync(join(WWW, path))));
+  return serve(directory, {}, (path) => (path.startsWith("/src/") ? (files.get(path) ?? assert.fail()) : readFileSync(join(directory, path))));
 }
 
 /**
