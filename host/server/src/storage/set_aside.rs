@@ -1,6 +1,6 @@
 //! Looks for copies of a record in the files that a repair, or the replay of a journal, has set aside.
 
-use std::{fs, path::Path};
+use std::{fs, io, path::Path};
 
 use proglog::Record;
 
@@ -22,9 +22,14 @@ pub(crate) fn is_in_journal(server: &Path, record: Option<&Record>) -> bool {
     })
 }
 
+/// Also returns `true` if the directory cannot be read.
 fn any_entry(directory: &Path, matches: impl Fn(&str, &Path) -> bool) -> bool {
-    let mut entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.any(|it| matches(&it.file_name().to_string_lossy(), &it.path()))
+    match fs::read_dir(directory) {
+        Ok(mut entries) => entries.any(|entry| {
+            (entry.ok()).is_none_or(|it| matches(&it.file_name().to_string_lossy(), &it.path()))
+        }),
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    }
 }
 
 /// Also returns `true` if the value is unknown, or the file cannot be read.

@@ -119,20 +119,24 @@ fn failed_reads_leave_no_copy_in_a_fork_and_erase_no_deleted_one() {
             succeeds(&simulation, text_call("DELETE", B, ""));
         }
         simulation.shut_down(None).unwrap();
-        let content = files.get(store).unwrap();
+        let contents = [store, "0.index"].map(|name| (name, files.get(name).unwrap()));
         simulation.start().unwrap();
         files.fail_reads(store, 0..1);
+        // Without its index, a log's end is unknown.
+        files.fail_reads("0.index", 0..usize::from(store == "0.store"));
         let answer = simulation.ask(&redact);
         assert!(
             answer.body.contains("try again"),
             "{store}, {is_deleted}: {answer}"
         );
 
-        // The disk delivers the file again.
+        // The disk delivers the files again.
         simulation.end_process();
-        files.remove(store).unwrap();
-        let file = files.open(store, Access::Create).unwrap();
-        file.write_at(&content, 0).unwrap();
+        for (name, content) in contents {
+            files.remove(name).unwrap();
+            let file = files.open(name, Access::Create).unwrap();
+            file.write_at(&content, 0).unwrap();
+        }
         simulation.start().unwrap();
         succeeds(&simulation, redact.clone());
         if is_deleted {
@@ -140,6 +144,44 @@ fn failed_reads_leave_no_copy_in_a_fork_and_erase_no_deleted_one() {
         }
         assert_eq!(succeeds(&simulation, text_call("GET", B, "")), "one own");
     }
+}
+
+#[test]
+fn a_resumed_redaction_spares_a_deleted_forks_own_record() {
+    let fork = |name, body| {
+        text_call("PUT", name, body).header("stream-forked-from", Some(path("stream", A)))
+    };
+    let prepare = || {
+        let simulation = Simulation::scripted(|_| ());
+        for call in [
+            text_call("PUT", A, "one "),
+            fork(B, "own"),
+            text_call("DELETE", B, ""),
+            text_call("POST", A, "secret"),
+            fork(C, ""),
+        ] {
+            assert!(simulation.ask(&call).is_success(), "{call}");
+        }
+        simulation
+    };
+    let redact = |simulation: &mut Simulation| {
+        simulation.ask(&Call::new("DELETE", path("records", A) + "?offset=1"))
+    };
+    at_each_operation(ERROR, prepare, redact, |simulation, _| {
+        simulation.disk.volume().heal();
+        let config = simulation.disk.read(&directory(A).join(CONFIG_FILE));
+        let is_pending = String::from_utf8(config.unwrap())
+            .unwrap()
+            .contains("redacting");
+        let is_redacted = simulation.call("GET", "").1 == "one ";
+        simulation.end_process();
+        simulation.start().unwrap();
+        simulation.tidy_server();
+        let undeleted = simulation.ask(&Call::new("POST", path("removed", B)));
+        assert!(undeleted.is_success(), "{undeleted}");
+        assert_eq!(simulation.ask(&text_call("GET", B, "")).body, "one own");
+        is_pending && is_redacted
+    });
 }
 
 #[test]

@@ -5,14 +5,14 @@ use std::{
     sync::Arc,
 };
 
-use proglog::{Offset, Record};
+use proglog::{GapCause, Offset, Record};
 use proglog_engine::numbers::StreamId;
 
 use super::{family::Family, may_have_value};
 use crate::{
     Copies, Engine, Error, ErrorKind, Outcome, ServerError,
     log::{Bounds, intact::fingerprint},
-    metadata::{config::Intent, summary},
+    metadata::config::Intent,
     sha256,
     storage::home::Racing,
     streams::Stream,
@@ -30,12 +30,7 @@ impl Family<'_> {
         damaged: &mut BTreeSet<StreamId>,
     ) -> Outcome<bool> {
         let (stream, offset, mut has_found) = (&self.members[0], intent.offset, false);
-        // Match copies by life number only if no cut removed the record: a cut gives its offset a new life.
-        let has_life = stream.is_erased()
-            || current_intent(stream, offset)? == *intent
-            || (stream.log()).inspect(|engine, it| {
-                Ok(offset < it.lowest || summary::is_redacted(engine, offset))
-            })?;
+        let has_life = knows_life(stream, intent)?;
         // Without a sub-offset, a readable copy has the intent's hash. Its life could be that of a later record.
         let is_whole = intent
             .record
@@ -80,6 +75,20 @@ impl Family<'_> {
     }
 }
 
+/// Returns whether a stream still has the life number of the intent's record. A cut gives the offset a new life.
+pub(in crate::streams) fn knows_life(stream: &Stream, intent: &Intent) -> Outcome<bool> {
+    let offset = intent.offset;
+    Ok(stream.is_erased()
+        || current_intent(stream, offset)? == *intent
+        || (stream.log()).inspect(|engine, it| match engine.locate(offset) {
+            Err(error) if error.is_storage_failure() => Err(error.into()),
+            located => {
+                let gap = located.ok().and_then(|it| it.gap);
+                Ok(offset < it.lowest || gap.is_some_and(|it| it.cause == GapCause::Redacted))
+            }
+        })?)
+}
+
 pub(in crate::streams) fn current_intent(stream: &Stream, offset: Offset) -> Outcome<Intent> {
     let log = stream.log();
     log.until_current(|| log.inspect(|engine, bounds| intent_at(engine, &bounds, offset)))
@@ -110,6 +119,8 @@ fn hide(error: ServerError, place: &str) -> ServerError {
         return error;
     };
     tracing::warn!("a redaction is unfinished{place}: {error}");
+    let is_failed_read = kind == ErrorKind::Corrupt && is_storage_failure(&error);
+    let kind = if is_failed_read { ErrorKind::Io } else { kind };
     let message = "a redaction has failed in this stream or a fork of it; see the server's standard error, and try again";
     Error::new(kind, message).into()
 }

@@ -3,11 +3,11 @@
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
-    iter,
+    io, iter,
     sync::{Arc, atomic::Ordering::SeqCst},
 };
 
-use proglog::{Offset, Record};
+use proglog::{Damaged, Offset, Record, report::Report};
 use proglog_engine::numbers::{Life, StreamId};
 use tokio::time::Instant;
 
@@ -39,7 +39,7 @@ use crate::{
         redact::{
             Redaction, RedactionTerms, Redactor,
             family::Family,
-            intent::{current_intent, is_storage_failure, of_another_stream},
+            intent::{current_intent, is_storage_failure, knows_life, of_another_stream},
             is_summarized, withdraw_summary,
         },
         registry::{Registry, claims::Claim},
@@ -223,6 +223,7 @@ impl Redactions {
             members,
             offset,
             redaction.record.as_ref(),
+            true,
             &administers,
         )?;
         if has_dependents {
@@ -248,11 +249,14 @@ impl Redactions {
     /// Redacts the record in those removed relatives of `family` that descend from `family[0]`, or that the caller
     /// `administers`. Erases those in which that is impossible, but fails instead if a restore has replaced one: nobody
     /// has asked for its deletion. Also fails, and erases none, if the disk fails. Returns `true` if no copy is left.
+    ///
+    /// Without the `record`, its life tells its copies from a fork's own records, if `family[0]` still `has_life`.
     fn redact_removed_relatives(
         &self,
         family: &[Arc<Stream>],
         offset: Offset,
         record: Option<&Record>,
+        has_life: bool,
         administers: &dyn Fn(&str) -> bool,
     ) -> Outcome<bool> {
         let links = family.iter().map(|it| (it.config.id, &it.config.fork));
@@ -267,13 +271,16 @@ impl Redactions {
         let own = family[0].file.home().backend.path();
         let (files, origin) = (&self.removed_files, family[0].current());
         let mut related = files.related(ids.collect());
-        let read = |it| of_removed(Config::read_if_whole(&files.home_of(it))).map(Option::flatten);
-        // Only a caller who administers all streams has the empty name. That one needs no configurations.
-        let administers_all = administers("");
-        let examined = related.iter().filter(|_| !administers_all);
-        let mut configs: HashMap<_, _> = examined
-            .filter_map(|&it| Some((it.id, Arc::new(read(it).ok()??))))
-            .collect();
+        let read =
+            |it| of_removed(it, Config::read_if_whole(&files.home_of(it))).map(Option::flatten);
+        // Only a caller who administers all streams has the empty name. That one needs no configurations for its rights.
+        let (administers_all, mut configs) = (administers(""), HashMap::new());
+        for &it in related
+            .iter()
+            .filter(|_| !administers_all || record.is_none())
+        {
+            configs.extend(read(it)?.map(|config| (it.id, Arc::new(config))));
+        }
         configs.extend(family.iter().map(|it| (it.config.id, it.current())));
         let may_delete = |id| {
             let config = configs.get(&id);
@@ -283,10 +290,25 @@ impl Redactions {
                     .take(configs.len())
                     .any(|it| it.id == origin.id || is_descendant(it, &origin, offset))
         };
+        // The part of a record that a fork inherits through a sub-offset has a life of its own.
+        let has_life = has_life
+            && !configs
+                .values()
+                .any(|it| it.sub_offsets().contains(&offset));
         let lacks = |it: RemovedName| {
-            let (home, is_same_stream) = (files.home_of(it), it.id == origin.id);
-            let lacks = lacks_record(&self.settings.home, &home, offset, record, is_same_stream);
-            of_removed(lacks).map(Option::flatten)
+            let config = (has_life && record.is_none()).then(|| read(it));
+            let config = config.transpose()?.flatten();
+            let is_other = |copy: &Record| match record {
+                Some(record) if it.id == origin.id => record.frame() != copy.frame(),
+                // Only a fork can have a part of a record.
+                Some(record) => {
+                    let (record, copy) = (record.value(), copy.value());
+                    !record.starts_with(copy) && !copy.starts_with(record)
+                }
+                None => (config.as_ref()).is_some_and(|it| has_other_life(it, &origin, offset)),
+            };
+            let lacks = lacks_record(&self.settings.home, &files.home_of(it), offset, is_other);
+            of_removed(it, lacks).map(Option::flatten)
         };
         related.retain(|&it| files.home_of(it).backend.path() != own);
         let (mut reached, mut are_spared) = (Vec::new(), false);
@@ -297,7 +319,7 @@ impl Redactions {
             }
             let is_gone = match lacks(it)? {
                 Some(false) => {
-                    of_removed(self.redact_removed(it, offset))?.is_some()
+                    of_removed(it, self.redact_removed(it, offset))?.is_some()
                         && lacks(it)? == Some(true)
                 }
                 lacks => lacks.is_some(),
@@ -382,13 +404,17 @@ impl Redactions {
             read => read.ok().flatten(),
         };
         let record = record.filter(|it| Some(sha256(it.frame())) == intent.record);
-        // Ignore a refusal: the request has dealt with the replaced streams before it stored the intent.
-        match self.redact_removed_relatives(family, offset, record.as_ref(), &|_| false) {
-            Err(error) if is_storage_failure(&error) => return Err(error),
-            _ => {}
-        }
+        let has_life = knows_life(stream, &intent)?;
+        let in_removed =
+            self.redact_removed_relatives(family, offset, record.as_ref(), has_life, &|_| false);
         let mut damaged = self.unreadable_forks(stream);
         Family::new(self, family).redact_copies(&intent, &mut HashSet::new(), &mut damaged)?;
+        // Ignore a refusal: the request has dealt with the replaced streams before it stored the intent.
+        if let Err(error) = in_removed
+            && is_storage_failure(&error)
+        {
+            return Err(error);
+        }
         let waiting = (!damaged.is_empty()).then_some((*intent, damaged));
         Ok(stream.file.update(|it| {
             it.redacting = None;
@@ -499,18 +525,30 @@ fn is_descendant(fork: &Config, origin: &Config, offset: Offset) -> bool {
             && life(fork) != Life::ANY
 }
 
+/// Returns whether another stream's record at `offset` is known not to be the one that `origin` has or had there.
+fn has_other_life(other: &Config, origin: &Config, offset: Offset) -> bool {
+    let life = |it: &Config| {
+        Some(it.lives.cursor(offset.next()).life)
+            .filter(|&life| life != Life::ANY && !it.was_repaired)
+    };
+    other.id != origin.id && life(other).zip(life(origin)).is_some_and(|(a, b)| a != b)
+}
+
 /// The caller's claim keeps other redactions out.
 fn set_intent(stream: &Stream, intent: Option<Intent>) -> Outcome<()> {
     Ok((stream.file).update(|it| it.redacting = intent.clone().map(Box::new))?)
 }
 
 /// Returns `None` if a removed stream is damaged or gone. Fails if the disk does, because the stream may be intact.
-fn of_removed<T>(outcome: Result<T, impl Into<ServerError>>) -> Outcome<Option<T>> {
+fn of_removed<T>(
+    removed: RemovedName,
+    outcome: Result<T, impl Into<ServerError>>,
+) -> Outcome<Option<T>> {
     match outcome.map_err(Into::into) {
         Err(error) if is_storage_failure(&error) => {
-            tracing::warn!("a redaction has failed in a deleted or replaced stream: {error}");
-            let message = "the disk has failed in a deleted or replaced stream that may have this record; try again, or erase \
-                           that stream with `proglog delete --removed`";
+            tracing::warn!("a redaction is unfinished in the removed stream {removed}: {error}");
+            let message = "a deleted or replaced stream may have this record, and cannot be read or changed; see the server's \
+                           standard error, and try again, or erase that stream with `proglog delete --removed`";
             Err(Error::new(ErrorKind::Io, message).into())
         }
         outcome => Ok(outcome.ok()),
@@ -522,8 +560,7 @@ fn lacks_record(
     server: &Home,
     home: &Home,
     offset: Offset,
-    record: Option<&Record>,
-    is_same_stream: bool,
+    is_other: impl Fn(&Record) -> bool,
 ) -> Result<Option<bool>> {
     let Some((disk, path)) = server.locate(home) else {
         return Ok(None);
@@ -539,13 +576,13 @@ fn lacks_record(
         return Ok(None);
     }
     let (log, summary) = (disk.inspect_log(path)?, summary::describe(home)?);
-    // Only a fork can have a part of a record.
-    let may_share = |a: &Record, b: &Record| match is_same_stream {
-        true => a.frame() == b.frame(),
-        false => a.value().starts_with(b.value()),
-    };
+    let is_unreadable = |it: Report| it.damage().any(|it| it.reason == Damaged::Unreadable);
+    if offset >= log.next_offset()? && is_unreadable(log.recovery_report()?) {
+        let why = io::Error::other("the disk does not deliver the end of the log");
+        return Err(failed("read", path, &why));
+    }
     Ok(Some(match read_if_present(&*log, offset)? {
-        Some(copy) => record.is_some_and(|it| !may_share(it, &copy) && !may_share(&copy, it)),
+        Some(copy) => is_other(&copy),
         None => summary.is_none_or(|it| it.offset.is_some_and(|end| end <= offset)),
     }))
 }

@@ -268,16 +268,15 @@ impl RemovedFiles {
             let read = |file| self.home_of(*removed).backend.read(file).ok().flatten();
             let remains = read(CONFIG_FILE).or_else(|| read(WITHDRAWN_CONFIG_FILE));
             // A wrong byte may have turned another stream's name into this one.
-            Some(removed.id) == id
-                || remains.is_some_and(|it| {
-                    has_name(&it) && corrected::<Config>(&it).is_none_or(|it| has_name(&it))
-                })
+            remains.is_some_and(|it| {
+                has_name(&it) && corrected::<Config>(&it).is_none_or(|it| has_name(&it))
+            })
         };
-        [
-            self.named(name),
-            self.unreadable().filter(had_name).collect(),
-        ]
-        .concat()
+        let mut found = self.named(name);
+        // The id is proof enough, even if the disk does not deliver the stream's settings.
+        found.extend(self.unnamed().into_iter().filter(|it| Some(it.id) == id));
+        found.extend((self.unreadable()).filter(|it| Some(it.id) != id && had_name(it)));
+        found
     }
 
     /// Returns the directories of the unreadable streams that have files left, and no withdrawn settings to name them.
