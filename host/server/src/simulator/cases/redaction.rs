@@ -185,6 +185,41 @@ fn a_resumed_redaction_spares_a_deleted_forks_own_record() {
 }
 
 #[test]
+fn a_redaction_in_a_summary_tells_a_deleted_forks_copy_from_its_own_record() {
+    let simulation = Simulation::scripted(Plan::use_tiny_segments);
+    let succeeds = |call: Call| {
+        let answer = simulation.ask(&call);
+        assert!(answer.is_success(), "{call}: {answer}");
+        answer
+    };
+    let fork = |name, body| {
+        text_call("PUT", name, body).header("stream-forked-from", Some(path("stream", A)))
+    };
+    succeeds(text_call("PUT", A, "one "));
+    succeeds(fork(B, "own"));
+    succeeds(text_call("POST", A, "secret "));
+    succeeds(fork(C, "last"));
+    succeeds(text_call("POST", A, "three"));
+    let removals = succeeds(Call::new("GET", path("removals", A))).json();
+    let query = format!(
+        "?offset=0_2&revision={}",
+        removals["revision"].as_str().unwrap()
+    );
+    succeeds(Call::new("PUT", path("summary", A) + &query).body("state".to_owned()));
+    for name in [B, C] {
+        succeeds(text_call("DELETE", name, ""));
+    }
+    let redact = |query| Call::new("DELETE", path("records", A) + "?offset=1" + query);
+    // Only the summary still has the record.
+    assert_eq!(simulation.ask(&redact("")).status, 409);
+    succeeds(redact("&keep_state=false"));
+    for (name, kept) in [(B, "one own"), (C, "one last")] {
+        succeeds(Call::new("POST", path("removed", name)));
+        assert_eq!(succeeds(text_call("GET", name, "")).body, kept);
+    }
+}
+
+#[test]
 fn the_model_tells_a_damaged_copy_that_a_redaction_leaves_from_the_damage_after_it() {
     let mut simulation = with_fork();
     simulation.fill(B, 1);

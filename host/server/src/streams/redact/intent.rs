@@ -76,7 +76,7 @@ impl Family<'_> {
 }
 
 /// Returns whether a stream still has the life number of the intent's record. A cut gives the offset a new life.
-pub(in crate::streams) fn knows_life(stream: &Stream, intent: &Intent) -> Outcome<bool> {
+fn knows_life(stream: &Stream, intent: &Intent) -> Outcome<bool> {
     let offset = intent.offset;
     Ok(stream.is_erased()
         || current_intent(stream, offset)? == *intent

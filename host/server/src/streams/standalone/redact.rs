@@ -39,7 +39,7 @@ use crate::{
         redact::{
             Redaction, RedactionTerms, Redactor,
             family::Family,
-            intent::{current_intent, is_storage_failure, knows_life, of_another_stream},
+            intent::{current_intent, is_storage_failure, of_another_stream},
             is_summarized, withdraw_summary,
         },
         registry::{Registry, claims::Claim},
@@ -223,7 +223,6 @@ impl Redactions {
             members,
             offset,
             redaction.record.as_ref(),
-            true,
             &administers,
         )?;
         if has_dependents {
@@ -249,14 +248,11 @@ impl Redactions {
     /// Redacts the record in those removed relatives of `family` that descend from `family[0]`, or that the caller
     /// `administers`. Erases those in which that is impossible, but fails instead if a restore has replaced one: nobody
     /// has asked for its deletion. Also fails, and erases none, if the disk fails. Returns `true` if no copy is left.
-    ///
-    /// Without the `record`, its life tells its copies from a fork's own records, if `family[0]` still `has_life`.
     fn redact_removed_relatives(
         &self,
         family: &[Arc<Stream>],
         offset: Offset,
         record: Option<&Record>,
-        has_life: bool,
         administers: &dyn Fn(&str) -> bool,
     ) -> Outcome<bool> {
         let links = family.iter().map(|it| (it.config.id, &it.config.fork));
@@ -273,12 +269,9 @@ impl Redactions {
         let mut related = files.related(ids.collect());
         let read =
             |it| of_removed(it, Config::read_if_whole(&files.home_of(it))).map(Option::flatten);
-        // Only a caller who administers all streams has the empty name. That one needs no configurations for its rights.
+        // Only a caller who administers all streams has the empty name. That one needs no configurations.
         let (administers_all, mut configs) = (administers(""), HashMap::new());
-        for &it in related
-            .iter()
-            .filter(|_| !administers_all || record.is_none())
-        {
+        for &it in related.iter().filter(|_| !administers_all) {
             configs.extend(read(it)?.map(|config| (it.id, Arc::new(config))));
         }
         configs.extend(family.iter().map(|it| (it.config.id, it.current())));
@@ -290,24 +283,15 @@ impl Redactions {
                     .take(configs.len())
                     .any(|it| it.id == origin.id || is_descendant(it, &origin, offset))
         };
-        // The part of a record that a fork inherits through a sub-offset has a life of its own.
-        let has_life = has_life
-            && !configs
-                .values()
-                .any(|it| it.sub_offsets().contains(&offset));
         let lacks = |it: RemovedName| {
-            let config = (has_life && record.is_none()).then(|| read(it));
-            let config = config.transpose()?.flatten();
-            let is_other = |copy: &Record| match record {
-                Some(record) if it.id == origin.id => record.frame() != copy.frame(),
-                // Only a fork can have a part of a record.
-                Some(record) => {
-                    let (record, copy) = (record.value(), copy.value());
-                    !record.starts_with(copy) && !copy.starts_with(record)
-                }
-                None => (config.as_ref()).is_some_and(|it| has_other_life(it, &origin, offset)),
-            };
-            let lacks = lacks_record(&self.settings.home, &files.home_of(it), offset, is_other);
+            let lacks = lacks_record(
+                &self.settings.home,
+                &files.home_of(it),
+                it.id,
+                &origin,
+                offset,
+                record,
+            );
             of_removed(it, lacks).map(Option::flatten)
         };
         related.retain(|&it| files.home_of(it).backend.path() != own);
@@ -404,17 +388,19 @@ impl Redactions {
             read => read.ok().flatten(),
         };
         let record = record.filter(|it| Some(sha256(it.frame())) == intent.record);
-        let has_life = knows_life(stream, &intent)?;
-        let in_removed =
-            self.redact_removed_relatives(family, offset, record.as_ref(), has_life, &|_| false);
-        let mut damaged = self.unreadable_forks(stream);
-        Family::new(self, family).redact_copies(&intent, &mut HashSet::new(), &mut damaged)?;
+        // The stream itself is redacted last, and without its record the copies are hard to tell from other records.
+        let is_redacted = !stream.is_erased()
+            && (stream.log()).inspect(|engine, _| Ok(summary::is_redacted(engine, offset)))?;
         // Ignore a refusal: the request has dealt with the replaced streams before it stored the intent.
-        if let Err(error) = in_removed
+        if !is_redacted
+            && let Err(error) =
+                self.redact_removed_relatives(family, offset, record.as_ref(), &|_| false)
             && is_storage_failure(&error)
         {
             return Err(error);
         }
+        let mut damaged = self.unreadable_forks(stream);
+        Family::new(self, family).redact_copies(&intent, &mut HashSet::new(), &mut damaged)?;
         let waiting = (!damaged.is_empty()).then_some((*intent, damaged));
         Ok(stream.file.update(|it| {
             it.redacting = None;
@@ -525,13 +511,9 @@ fn is_descendant(fork: &Config, origin: &Config, offset: Offset) -> bool {
             && life(fork) != Life::ANY
 }
 
-/// Returns whether another stream's record at `offset` is known not to be the one that `origin` has or had there.
-fn has_other_life(other: &Config, origin: &Config, offset: Offset) -> bool {
-    let life = |it: &Config| {
-        Some(it.lives.cursor(offset.next()).life)
-            .filter(|&life| life != Life::ANY && !it.was_repaired)
-    };
-    other.id != origin.id && life(other).zip(life(origin)).is_some_and(|(a, b)| a != b)
+/// Returns whether a stream is known to have inherited neither the record at `offset` nor a part of it.
+fn has_appended(stream: &Config, offset: Offset) -> bool {
+    !stream.was_repaired && offset >= stream.own_start() && !stream.sub_offsets().contains(&offset)
 }
 
 /// The caller's claim keeps other redactions out.
@@ -555,12 +537,15 @@ fn of_removed<T>(
     }
 }
 
-/// Returns whether no file of a removed stream has a copy or a part of the record. `None` if that cannot be told.
+/// Returns whether no file of the removed stream `id` has a copy or a part of the record of `origin`. `None` if
+/// that cannot be told.
 fn lacks_record(
     server: &Home,
     home: &Home,
+    id: StreamId,
+    origin: &Config,
     offset: Offset,
-    is_other: impl Fn(&Record) -> bool,
+    record: Option<&Record>,
 ) -> Result<Option<bool>> {
     let Some((disk, path)) = server.locate(home) else {
         return Ok(None);
@@ -581,8 +566,20 @@ fn lacks_record(
         let why = io::Error::other("the disk does not deliver the end of the log");
         return Err(failed("read", path, &why));
     }
-    Ok(Some(match read_if_present(&*log, offset)? {
-        Some(copy) => is_other(&copy),
-        None => summary.is_none_or(|it| it.offset.is_some_and(|end| end <= offset)),
+    // Only a fork can have a part of a record.
+    let may_share = |a: &Record, b: &Record| match id == origin.id {
+        true => a.frame() == b.frame(),
+        false => a.value().starts_with(b.value()),
+    };
+    Ok(Some(match (read_if_present(&*log, offset)?, record) {
+        (Some(copy), Some(record)) => !may_share(record, &copy) && !may_share(&copy, record),
+        (None, _) if summary.is_none_or(|it| it.offset.is_some_and(|end| end <= offset)) => true,
+        // The records cannot be compared, but they differ if each stream has appended its own.
+        _ => {
+            id != origin.id
+                && has_appended(origin, offset)
+                && Config::read_if_whole(home)?
+                    .is_some_and(|it| it.fork.is_some() && has_appended(&it, offset))
+        }
     }))
 }
