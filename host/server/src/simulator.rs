@@ -67,7 +67,7 @@ use self::{
     steps::Step,
 };
 
-const STEPS_DEFAULT: u64 = 20_000;
+const STEPS_DEFAULT: u64 = 100_000;
 const STEPS_PER_RUN: u64 = 100;
 
 #[derive(Clone)]

@@ -87,7 +87,7 @@ fn planted_bugs_are_caught() {
         } else {
             1
         };
-        let seed = (seeds(0, 5 * STEPS_DEFAULT).map(|it| it * stride)).find(is_caught);
+        let seed = (seeds(0, STEPS_DEFAULT).map(|it| it * stride)).find(is_caught);
         let seed = seed.unwrap_or_else(|| panic!("{bug:?} is not caught"));
         println!("{bug:?} is caught at seed {seed}: {rule}");
         // The seed must pass without the bug.

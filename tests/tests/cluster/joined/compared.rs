@@ -27,7 +27,7 @@ struct Request {
 
 #[test]
 fn any_joined_server_answers_like_a_single_one_on_nats() {
-    seeds::for_each("SERVERS", 3, |rng| {
+    seeds::for_each("SERVERS", 8, |rng| {
         let nodes = Nodes::deaf();
         let single = serve(&nodes, "--dir alone");
         compare(&nodes, Comparison::on_nats(&single), rng, request);
