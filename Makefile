@@ -28,7 +28,7 @@ EXAMPLES := $(EXAMPLES_MANIFEST) --package wasmtime-example --package example-gu
 # The program of `make dist`, which the benchmarks measure.
 FASTEST := --profile release-lto --package proglog-host --features grpc,nats,postgres
 
-# With huge pages, rustc's allocator saves a seventh of the compile time. The benchmarks' peers must not get this setting.
+# With huge pages, rustc's allocator saves a seventh of the core's compile time. The benchmarks' peers must not get this setting.
 ifeq ($(shell uname),Linux)
 run dev check one test test-slow test-long: export MALLOC_CONF ?= thp:always,metadata_thp:always
 endif

@@ -80,13 +80,21 @@ fn knows_life(stream: &Stream, intent: &Intent) -> Outcome<bool> {
     let offset = intent.offset;
     Ok(stream.is_erased()
         || current_intent(stream, offset)? == *intent
-        || (stream.log()).inspect(|engine, it| match engine.locate(offset) {
+        || (stream.log()).inspect(|_, it| Ok(offset < it.lowest))?
+        || has_redacted(stream, offset)?)
+}
+
+/// Returns whether a stream's log has a redaction's gap at `offset`. Fails if the storage does not tell.
+pub(in crate::streams) fn has_redacted(stream: &Stream, offset: Offset) -> Outcome<bool> {
+    stream
+        .log()
+        .inspect(|engine, _| match engine.locate(offset) {
             Err(error) if error.is_storage_failure() => Err(error.into()),
             located => {
                 let gap = located.ok().and_then(|it| it.gap);
-                Ok(offset < it.lowest || gap.is_some_and(|it| it.cause == GapCause::Redacted))
+                Ok(gap.is_some_and(|it| it.cause == GapCause::Redacted))
             }
-        })?)
+        })
 }
 
 pub(in crate::streams) fn current_intent(stream: &Stream, offset: Offset) -> Outcome<Intent> {

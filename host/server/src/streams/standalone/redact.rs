@@ -39,7 +39,7 @@ use crate::{
         redact::{
             Redaction, RedactionTerms, Redactor,
             family::Family,
-            intent::{current_intent, is_storage_failure, of_another_stream},
+            intent::{current_intent, has_redacted, is_storage_failure, of_another_stream},
             is_summarized, withdraw_summary,
         },
         registry::{Registry, claims::Claim},
@@ -389,8 +389,7 @@ impl Redactions {
         };
         let record = record.filter(|it| Some(sha256(it.frame())) == intent.record);
         // The stream itself is redacted last, and without its record the copies are hard to tell from other records.
-        let is_redacted = !stream.is_erased()
-            && (stream.log()).inspect(|engine, _| Ok(summary::is_redacted(engine, offset)))?;
+        let is_redacted = !stream.is_erased() && has_redacted(stream, offset)?;
         // Ignore a refusal: the request has dealt with the replaced streams before it stored the intent.
         if !is_redacted
             && let Err(error) =
